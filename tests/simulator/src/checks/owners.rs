@@ -56,8 +56,10 @@ impl OwnerChecks {
                 [None, Some(vm)] => (1, vm),
                 [None, None] if before.is_none() => continue,
                 [None, None] => return Err(Invariant::OneOwner.violated(format!("{id} has none"))),
-                [Some(_), Some(_)] => {
-                    return Err(Invariant::OneOwner.violated(format!("{id} has two")));
+                [Some(one), Some(other)] => {
+                    let records = [one, other]
+                        .map(|vm| (vm.status.host, vm.status.target, &vm.status.cluster_move));
+                    return Err(Invariant::OneOwner.violated(format!("{id} has two: {records:?}")));
                 }
             };
             self.migrations += u64::from(before == Some(1 - side));
