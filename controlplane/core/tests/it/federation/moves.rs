@@ -306,6 +306,26 @@ fn move_cancelled_before_the_transfer_is_discarded_by_the_destination() {
 }
 
 #[test]
+fn late_offer_of_a_completed_migration_does_not_recreate_the_vm() {
+    let (mut east, mut west) = clusters();
+    east.run_web(|_| {});
+    east.start(VmMappings::default()).unwrap();
+    let (_, offer) = protocol::requests(&east.lab.state).pop().unwrap();
+    let late = protocol::handle_request(&west.lab.state, west.peer, &offer).unwrap();
+    east.ask(&mut west);
+    east.hand_over();
+    west.lab.report(1, VmState::Running, "").unwrap();
+    east.ask(&mut west);
+    let (_, query) = protocol::requests(&west.lab.state).pop().unwrap();
+    let forgotten =
+        protocol::handle_response(&west.lab.state, west.peer, &query, MoveResponse::Unknown);
+    west.lab.apply(forgotten.unwrap()).unwrap();
+    west.lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
+    west.lab.report(1, VmState::Absent, "").unwrap();
+    assert!(west.lab.apply(late).unwrap_err().message.contains("has already ended"));
+}
+
+#[test]
 fn vm_lost_by_the_destination_waits_for_an_operator_and_comes_back_stopped() {
     let (mut east, mut west) = transferring();
     assert!(east.resolve(MigrationOwner::Here).unwrap_err().message.contains("not in doubt"));

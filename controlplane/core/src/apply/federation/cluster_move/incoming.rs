@@ -15,6 +15,7 @@ use crate::resources::event::EventKind;
 use crate::resources::federation::cluster_move::{
     ClusterMove, FinishedMove, MoveEnd, MoveKey, MovePhase,
 };
+use crate::resources::federation::peer::PeerClusterSpec;
 use crate::resources::host::Host;
 use crate::resources::identity::access::added_host_powers;
 use crate::resources::vm::Vm;
@@ -24,6 +25,8 @@ use crate::store::DEFAULT_PROJECT;
 
 /// Highest counter that a peer may offer, so that this cluster can go on incrementing it.
 const COUNTER_MAX: u32 = u32::MAX - (1 << 24);
+/// Number of completed migrations that a cluster remembers for each peer.
+const COMPLETED_MOVES_MAX: usize = 1_024;
 /// The MTU, in bytes, of a guest that is not told one.
 const DEFAULT_MTU: u16 = 1500;
 /// Number of hosts that a refusal names.
@@ -71,6 +74,12 @@ impl Transaction<'_> {
         self.check_peer_may_send(key.cluster, &offer.project, &offer.spec)?;
         if self.cluster_move(key).is_some() || self.finished_move(key).is_some() {
             return Ok(Outcome::Done);
+        }
+        if self
+            .peer_cluster(key.cluster)
+            .is_some_and(|it| it.status.completed_moves.contains(&key.id))
+        {
+            return Err(conflict!("migration {} has already ended", key.id));
         }
         // A record of the arrival would replace that of another move with this id.
         if self.finished_moves.contains_key(&key.id)
@@ -210,6 +219,12 @@ impl Transaction<'_> {
         if self.peer_cluster(cluster).is_some() {
             let finished = FinishedMove { vm: id, cluster, host, end: MoveEnd::Arrived };
             self.finished_moves.insert(move_id, finished);
+            self.modify::<PeerClusterSpec, _>(cluster, |_, status| {
+                if status.completed_moves.len() == COMPLETED_MOVES_MAX {
+                    status.completed_moves.remove(0);
+                }
+                status.completed_moves.push(move_id);
+            });
         }
         self.emit_move(id, EventKind::VmMigrated, "migrated from");
         self.set_move_phase(id, None);
