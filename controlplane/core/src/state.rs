@@ -25,7 +25,7 @@ pub mod snapshot;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, Vector};
 use novacron_protocol::api::cluster::upgrade::Upgrade;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide,
@@ -102,6 +102,10 @@ pub struct State {
     pub(crate) schedule_activities: OrdMap<ObjectId, Arc<ScheduleActivity>>,
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) finished_moves: OrdMap<OperationId, FinishedMove>,
+    /// The latest moves to this cluster that have ended in any way, oldest first. Unlike
+    /// `finished_moves`, they stay after the source has forgotten them or is no longer a peer.
+    #[serde(skip_serializing_if = "Vector::is_empty")]
+    pub(crate) ended_incoming_moves: Vector<(ClusterId, OperationId)>,
 }
 
 /// The id and name given to the cluster at initialisation.

@@ -180,8 +180,7 @@ impl Transaction<'_> {
             format!("cluster {} is now peer {}: {}", new.id, new.name, describe(&new.spec));
         let outcome = self.create(new, message)?;
         let PeerContact { trust, addresses } = contact.clone();
-        let status =
-            PeerClusterStatus { trust: Some(trust), addresses, token, completed_moves: Vec::new() };
+        let status = PeerClusterStatus { trust: Some(trust), addresses, token };
         self.modify::<PeerClusterSpec, _>(new.id, |_, stored| *stored = status);
         self.touch_foreign_hosts(new.id);
         self.rename_plan_peer(new.id, &new.name);

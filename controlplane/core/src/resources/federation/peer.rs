@@ -6,7 +6,7 @@ use novacron_protocol::federation::peer::{PeerContact, PeerGrant};
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::limits::PEERS_MAX;
 use novacron_protocol::version::Version;
-use novacron_protocol::{ClusterId, DialAddress, Digest, Name, OperationId, Timestamp, TokenId};
+use novacron_protocol::{ClusterId, DialAddress, Digest, Name, Timestamp, TokenId};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::actor::Actor;
@@ -34,10 +34,6 @@ pub struct PeerClusterStatus {
     pub addresses: Vec<DialAddress>,
     /// Hash of the secret of the token that the peer redeemed, to recognise a retry.
     pub token: Option<Digest>,
-    /// The latest completed migrations from the peer, oldest first. Late copies of their requests
-    /// would otherwise recreate a VM that has since been deleted or moved on.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub completed_moves: Vec<OperationId>,
 }
 
 impl Spec for PeerClusterSpec {

@@ -305,24 +305,62 @@ fn move_cancelled_before_the_transfer_is_discarded_by_the_destination() {
     assert_eq!((east.phase(), west.lab.state.vm(vm(1))), (None, None));
 }
 
-#[test]
-fn late_offer_of_a_completed_migration_does_not_recreate_the_vm() {
+/// Hands a VM over, ends the move with `end`, and then repeats the source's earlier requests.
+fn assert_late_requests_are_refused_after(end: impl FnOnce(&mut Side, &mut Side)) {
     let (mut east, mut west) = clusters();
     east.run_web(|_| {});
     east.start(VmMappings::default()).unwrap();
     let (_, offer) = protocol::requests(&east.lab.state).pop().unwrap();
-    let late = protocol::handle_request(&west.lab.state, west.peer, &offer).unwrap();
+    let accept = protocol::handle_request(&west.lab.state, west.peer, &offer).unwrap();
     east.ask(&mut west);
     east.hand_over();
-    west.lab.report(1, VmState::Running, "").unwrap();
-    east.ask(&mut west);
-    let (_, query) = protocol::requests(&west.lab.state).pop().unwrap();
-    let forgotten =
-        protocol::handle_response(&west.lab.state, west.peer, &query, MoveResponse::Unknown);
-    west.lab.apply(forgotten.unwrap()).unwrap();
-    west.lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
-    west.lab.report(1, VmState::Absent, "").unwrap();
-    assert!(west.lab.apply(late).unwrap_err().message.contains("has already ended"));
+    let (_, commit) = protocol::requests(&east.lab.state).pop().unwrap();
+    end(&mut east, &mut west);
+
+    let (host, generation) = (host(west.host), west.desired().revision);
+    let vms = vec![ObservedVm::new(vm(1), generation, VmState::Absent)];
+    west.lab.apply(HostCommand::Observe { host, generation, vms }).unwrap();
+    let refusal = west.lab.apply(accept).unwrap_err();
+    assert!(refusal.message.contains("has already ended"), "{refusal}");
+    assert_eq!(protocol::response(&west.lab.state, west.peer, &commit), MoveResponse::Unknown);
+}
+
+#[test]
+fn late_offer_does_not_recreate_a_deleted_vm_even_after_peering_again() {
+    assert_late_requests_are_refused_after(|east, west| {
+        west.lab.report(1, VmState::Running, "").unwrap();
+        east.ask(west);
+        west.lab
+            .apply(PeerCommand::Remove { peer: west.peer, force: false, expected: None })
+            .unwrap();
+        assert_eq!(add_peer(&mut west.lab, "east", &["default"]), west.peer);
+        west.lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
+    });
+}
+
+#[test]
+fn late_offer_does_not_recreate_a_vm_that_the_source_took_back() {
+    assert_late_requests_are_refused_after(|east, west| {
+        east.resolve(MigrationOwner::Here).unwrap();
+        east.ask(west);
+    });
+}
+
+#[test]
+fn late_offer_does_not_recreate_a_vm_that_the_destination_gave_up() {
+    assert_late_requests_are_refused_after(|_, west| {
+        west.resolve(MigrationOwner::Peer).unwrap();
+    });
+}
+
+#[test]
+fn late_offer_does_not_recreate_a_vm_that_was_deleted_after_a_failed_arrival() {
+    assert_late_requests_are_refused_after(|east, west| {
+        east.ask(west);
+        west.lab.report(1, VmState::Failed, "no domain").unwrap();
+        west.resolve(MigrationOwner::Here).unwrap();
+        west.lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
+    });
 }
 
 #[test]

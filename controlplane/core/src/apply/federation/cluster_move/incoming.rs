@@ -15,7 +15,6 @@ use crate::resources::event::EventKind;
 use crate::resources::federation::cluster_move::{
     ClusterMove, FinishedMove, MoveEnd, MoveKey, MovePhase,
 };
-use crate::resources::federation::peer::PeerClusterSpec;
 use crate::resources::host::Host;
 use crate::resources::identity::access::added_host_powers;
 use crate::resources::vm::Vm;
@@ -25,8 +24,8 @@ use crate::store::DEFAULT_PROJECT;
 
 /// Highest counter that a peer may offer, so that this cluster can go on incrementing it.
 const COUNTER_MAX: u32 = u32::MAX - (1 << 24);
-/// Number of completed migrations that a cluster remembers for each peer.
-const COMPLETED_MOVES_MAX: usize = 1_024;
+/// Number of ended incoming moves that a cluster remembers.
+const ENDED_INCOMING_MOVES_MAX: usize = 4_096;
 /// The MTU, in bytes, of a guest that is not told one.
 const DEFAULT_MTU: u16 = 1500;
 /// Number of hosts that a refusal names.
@@ -75,10 +74,7 @@ impl Transaction<'_> {
         if self.cluster_move(key).is_some() || self.finished_move(key).is_some() {
             return Ok(Outcome::Done);
         }
-        if self
-            .peer_cluster(key.cluster)
-            .is_some_and(|it| it.status.completed_moves.contains(&key.id))
-        {
+        if self.ended_incoming_moves.contains(&(key.cluster, key.id)) {
             return Err(conflict!("migration {} has already ended", key.id));
         }
         // A record of the arrival would replace that of another move with this id.
@@ -219,13 +215,8 @@ impl Transaction<'_> {
         if self.peer_cluster(cluster).is_some() {
             let finished = FinishedMove { vm: id, cluster, host, end: MoveEnd::Arrived };
             self.finished_moves.insert(move_id, finished);
-            self.modify::<PeerClusterSpec, _>(cluster, |_, status| {
-                if status.completed_moves.len() == COMPLETED_MOVES_MAX {
-                    status.completed_moves.remove(0);
-                }
-                status.completed_moves.push(move_id);
-            });
         }
+        self.refuse_late_offers(id);
         self.emit_move(id, EventKind::VmMigrated, "migrated from");
         self.set_move_phase(id, None);
         self.update_vm(id, |status| status.lease_generation = status.revision);
@@ -234,6 +225,7 @@ impl Transaction<'_> {
     /// Keeps a VM whose guest did not arrive, stopped. Its disks may be incomplete, so this is not
     /// recorded as an arrival, after which the source would delete its own.
     pub(super) fn keep_failed_arrival(&mut self, id: VmId) {
+        self.refuse_late_offers(id);
         self.emit_move(id, EventKind::VmChanged, "is stopped, with possibly incomplete disks from");
         self.update_vm(id, |status| status.target = TargetState::Stopped);
         self.set_move_phase(id, None);
@@ -242,8 +234,20 @@ impl Transaction<'_> {
 
     /// Removes a VM that stays in its source cluster.
     pub(super) fn discard_incoming(&mut self, id: VmId, retention: DiskRetention) {
+        self.refuse_late_offers(id);
         self.emit_move(id, EventKind::VmChanged, "did not arrive from");
         self.remove_copy(id, retention, None);
+    }
+
+    /// Records that the incoming move of a VM is ending. Delayed copies of `Prepare` and `Commit`
+    /// would otherwise make this cluster the owner of a VM that it no longer has.
+    fn refuse_late_offers(&mut self, id: VmId) {
+        let moving = self.vm(id).and_then(|vm| vm.status.cluster_move.as_ref());
+        let Some(ended) = moving.map(|moving| (moving.cluster, moving.id)) else { return };
+        if self.ended_incoming_moves.len() >= ENDED_INCOMING_MOVES_MAX {
+            self.ended_incoming_moves.pop_front();
+        }
+        self.ended_incoming_moves.push_back(ended);
     }
 }
 
