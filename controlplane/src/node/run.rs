@@ -305,7 +305,6 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         scratch_dir: dir.clone(),
     }));
 
-    exporter.sample_member(telemetry.clone(), Arc::clone(&requests));
     let federation = Federation::new(FederationContext {
         cluster: cluster.clone(),
         endpoint: endpoint.clone(),
@@ -316,6 +315,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         queries: queries.clone(),
         clock,
     });
+    let cluster_links = federation.links.clone();
+    let reaches_cluster = move |peer| cluster_links.status(peer).reachable;
+    exporter.sample_member(telemetry.clone(), Arc::clone(&requests), reaches_cluster);
     let context = ApiContext {
         federation: federation.clone(),
         drill_endpoint,

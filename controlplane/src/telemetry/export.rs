@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use novacron_protocol::ClusterId;
 use novacron_protocol::wire::call::CallRejection;
 
 pub use self::endpoint::ExportError;
@@ -106,10 +107,18 @@ impl Exporter {
         }
     }
 
-    /// Spawns the task that stores this member's own series.
-    pub fn sample_member(&self, telemetry: Telemetry, requests: Arc<RequestCounts>) {
+    /// Spawns the task that stores this member's own series. `reaches_cluster` tells whether the
+    /// member's link to a peer cluster works.
+    pub fn sample_member(
+        &self,
+        telemetry: Telemetry,
+        requests: Arc<RequestCounts>,
+        reaches_cluster: impl Fn(ClusterId) -> bool + Send + Sync + 'static,
+    ) {
         let (receivers, data_dir) = (self.receivers.clone(), self.dir.clone());
-        tokio::spawn(MemberSampler { telemetry, receivers, requests, data_dir }.run());
+        let reaches_cluster = Arc::new(reaches_cluster);
+        let sampler = MemberSampler { telemetry, receivers, requests, data_dir, reaches_cluster };
+        tokio::spawn(sampler.run());
     }
 
     /// Returns the free space in the member's data directory, if it can be read.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::forecast::trend::cluster_usage;
-use novacron_protocol::Timestamp;
 use novacron_protocol::api::metrics::alert::ReceiverSpec;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::MetricKind::{Counter, Gauge};
 use novacron_protocol::wire::telemetry::{
     Batch, BatchBuilder, MISSING, Metric, SeriesKey, Tier, TimeSpan,
 };
+use novacron_protocol::{ClusterId, Timestamp};
 
 use super::requests::RequestCounts;
 use super::sender::ReceiverStats;
@@ -21,13 +21,14 @@ use crate::threads::run_blocking;
 const INTERVAL_MS: u64 = 10_000;
 
 /// Produces the `novacron_member_*` series.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct MemberSampler {
     pub(super) telemetry: Telemetry,
     pub(super) receivers: Vec<Arc<ReceiverStats>>,
     pub(super) requests: Arc<RequestCounts>,
     /// A directory on the file system whose free space is reported.
     pub(super) data_dir: PathBuf,
+    pub(super) reaches_cluster: Arc<dyn Fn(ClusterId) -> bool + Send + Sync>,
 }
 
 impl MemberSampler {
@@ -90,6 +91,17 @@ impl MemberSampler {
             let is_up = state.alert_outbox(receiver.meta.id).is_none_or(|it| it.error.is_none());
             push("receiver_up", &[("receiver", receiver.meta.name.as_str())], u64::from(is_up));
         }
+        for peer in state.peer_clusters() {
+            let is_up = (self.reaches_cluster)(peer.meta.id);
+            push("peer_cluster_up", &[("peer", peer.meta.name.as_str())], u64::from(is_up));
+        }
+        for plan in state.recovery_plans() {
+            // The label `project` is reserved for the series of VMs.
+            let name = format!("{}/{}", plan.meta.project, plan.meta.name);
+            let is_healthy = state.is_plan_healthy(plan, through);
+            push("recovery_plan_healthy", &[("plan", &name)], u64::from(is_healthy));
+        }
+        push("migrations_in_doubt", &[], state.moves_in_doubt() as u64);
         if self.telemetry.cluster.status().ready {
             for usage in cluster_usage(&state, &self.telemetry.forecasts()) {
                 let resource = usage.resource.to_string();

@@ -18,7 +18,8 @@ pub(crate) fn built_in_rules() -> impl Iterator<Item = (&'static str, AlertRuleS
         .into_iter()
         .chain(storage_rules())
         .chain(cluster_rules())
-        .chain(member_rules());
+        .chain(member_rules())
+        .chain(federation_rules());
     rows.map(|(name, severity, minutes, summary, condition)| {
         let (for_ms, summary) = (minutes * MINUTE_MS, summary.to_owned());
         (name, AlertRuleSpec { condition, for_ms, severity, summary, disabled: false })
@@ -109,15 +110,6 @@ fn cluster_rules() -> Vec<Row> {
 }
 
 fn member_rules() -> Vec<Row> {
-    let below = |query: SeriesQuery, limit: f64| AlertCondition::Threshold {
-        query,
-        divide_by: None,
-        above: None,
-        below: Some(limit),
-    };
-    // Every member reports these metrics, so a sum of zero means that they all agree.
-    let down =
-        |metric: &str, label: &str| below(sum_by(over(query(metric, Last), 1), &[label]), 1.0);
     let (peer, receiver) = (down("member_peer_up", "peer"), down("member_receiver_up", "receiver"));
     // Members stop storing samples, including this one, with less than 1 GiB free.
     let disk = below(query("member_disk_avail_bytes", Last), f64::from(2_u32 << 30));
@@ -126,6 +118,26 @@ fn member_rules() -> Vec<Row> {
         ("member-disk", Warning, 5, "The member is low on disk space", disk),
         ("receiver-failing", Warning, 15, "Cannot deliver alerts to the receiver", receiver),
     ]
+}
+
+fn federation_rules() -> Vec<Row> {
+    let peer = down("member_peer_cluster_up", "peer");
+    let plan = down("member_recovery_plan_healthy", "plan");
+    let in_doubt = SeriesQuery {
+        aggregate: Some(Aggregation::Max),
+        ..over(query("member_migrations_in_doubt", Last), 1)
+    };
+    let in_doubt = above(in_doubt, None, 0.0);
+    vec![
+        ("peer-unreachable", Warning, 5, "No member reaches the peer cluster", peer),
+        ("recovery-plan-unhealthy", Warning, 15, "The plan has a problem or an old replica", plan),
+        ("migration-in-doubt", Critical, 1, "A migration between clusters is in doubt", in_doubt),
+    ]
+}
+
+/// Fires for each value of `label` for which all members report `metric` as zero.
+fn down(metric: &str, label: &str) -> AlertCondition {
+    below(sum_by(over(query(metric, Last), 1), &[label]), 1.0)
 }
 
 fn query(metric: &str, function: WindowFunction) -> SeriesQuery {
@@ -148,4 +160,8 @@ fn sum_by(query: SeriesQuery, labels: &[&str]) -> SeriesQuery {
 
 fn above(query: SeriesQuery, divide_by: Option<SeriesQuery>, limit: f64) -> AlertCondition {
     AlertCondition::Threshold { query, divide_by, above: Some(limit), below: None }
+}
+
+fn below(query: SeriesQuery, limit: f64) -> AlertCondition {
+    AlertCondition::Threshold { query, divide_by: None, above: None, below: Some(limit) }
 }

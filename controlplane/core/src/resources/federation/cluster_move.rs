@@ -280,6 +280,12 @@ impl State {
         Some(ClusterMigrationView { cluster, phase: moving.phase.kind(), problem })
     }
 
+    /// Counts the moves that are known to need an operator's decision.
+    pub fn moves_in_doubt(&self) -> usize {
+        let views = self.cluster_moves().filter_map(|(vm, _)| self.cluster_migration_view(vm));
+        views.filter(|view| view.problem.is_some()).count()
+    }
+
     /// Rebuilds a move from the record that an agent holds, after a restore of the control plane.
     pub(crate) fn move_of(&self, held: &DesiredVm) -> Option<Box<ClusterMove>> {
         let DesiredMove { id, cluster } = held.cluster_move?;

@@ -451,6 +451,16 @@ impl State {
             && self.recovery_problem(plan).is_none()
     }
 
+    /// Whether `plan` has no problem, and each of its VMs has a replica that is at most two
+    /// replication intervals old at the time `now`.
+    pub fn is_plan_healthy(&self, plan: &RecoveryPlan, now: Timestamp) -> bool {
+        let is_recent = |member: &PlanMember| {
+            let replica = member.replica_at().zip(member.vm.spec.replicate);
+            replica.is_some_and(|(at, interval)| now <= at + interval.0 + interval.0)
+        };
+        plan.status.members.iter().all(is_recent) && self.recovery_problem(plan).is_none()
+    }
+
     /// Builds this cluster's report on `plan`. Its user-data is still encrypted.
     pub fn plan_report(&self, plan: &RecoveryPlan) -> PlanReport {
         let RecoveryPlanStatus { progress, members, epoch, .. } = &plan.status;

@@ -263,6 +263,21 @@ fn assert_rejected(applied: ApplyResult, text: &str) {
 }
 
 #[test]
+fn plan_is_healthy_only_with_recent_replicas_and_no_problem() {
+    let is_healthy = |site: &Site, later_ms| {
+        site.state().is_plan_healthy(site.plan().unwrap(), site.lab.clock() + Millis(later_ms))
+    };
+    assert!(!is_healthy(&Clusters::new().0[EAST], 0));
+    let mut clusters = Clusters::ready();
+    clusters.replicate(EAST);
+    clusters.send(WEST);
+    let east = &mut clusters.0[EAST];
+    assert_eq!([90_000, 121_000].map(|later_ms| is_healthy(east, later_ms)), [true, false]);
+    east.observe(vm(1), ReplicaStatus::Sender("the disk is full".to_owned()));
+    assert!(!is_healthy(east, 0));
+}
+
+#[test]
 fn standby_reserves_space_and_accepts_only_the_owners_host_and_disks() {
     let Clusters([east, west]) = Clusters::ready();
     assert_eq!(west.targets(), []);

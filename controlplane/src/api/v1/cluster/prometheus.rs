@@ -237,10 +237,8 @@ fn cluster_migration_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt
     let counts = count_by("phase", ClusterMigrationPhase::ALL.iter().copied(), phases);
     let help = "VMs that are migrating to or from other clusters, by `phase`";
     out.family("novacron_cluster_migrations", help, counts)?;
-    let views = state.cluster_moves().filter_map(|(vm, _)| state.cluster_migration_view(vm));
     let help = "Migrations between clusters that cannot end without an operator";
-    let in_doubt = views.filter(|view| view.problem.is_some()).count();
-    out.gauge("novacron_cluster_migrations_in_doubt", help, in_doubt)
+    out.gauge("novacron_cluster_migrations_in_doubt", help, state.moves_in_doubt())
 }
 
 fn drill_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

@@ -290,26 +290,56 @@ mod long {
     use novacron_controlplane::telemetry::export::Exporter;
 
     use super::*;
+    use crate::api::federation::{peer, peered};
+
+    fn copy_rule_without_delay(member: &TestMember, rule: &str, name: &str) {
+        let mut spec = member.get(&format!("/alert-rules/{rule}")).json["spec"].clone();
+        spec["for_ms"] = json!(0);
+        create(member, "alert-rules", name, &spec).expect(201);
+    }
+
+    fn start_sampling_and_alerts(member: &TestMember) {
+        start_alerts(member, Duration::from_millis(500));
+        let (telemetry, links) = (member.telemetry.clone(), member.federation.links.clone());
+        let _runtime = member.runtime.enter();
+        let exporter = Exporter::start(telemetry.clone(), &[], &[], &member.data).unwrap();
+        exporter.sample_member(telemetry, Arc::default(), move |peer| links.status(peer).reachable);
+    }
+
+    #[test]
+    fn unreachable_peer_and_its_recovery_plan_are_reported() {
+        let ((east, west), north) = (peered(), TestMember::named("north"));
+        peer(&east, &north, &[], "viewer");
+        west.call("DELETE", "/peers/east", None).expect(204);
+        let mut vm = east.vm_body("db", east.image("os"));
+        vm["spec"]["disks"] = json!([{ "name": "data", "size": 1 << 20 }]);
+        vm["spec"]["replicate"] = json!("1m");
+        east.post("/vms", vm).expect(202);
+        let plan = json!({ "peer": "west", "vms": [{ "name": "db" }] });
+        create(&east, "recovery-plans", "shop", &plan).expect(201);
+        copy_rule_without_delay(&east, "peer-unreachable", "peer");
+        copy_rule_without_delay(&east, "recovery-plan-unhealthy", "plan");
+        start_sampling_and_alerts(&east);
+        let labels = eventually(|| {
+            let labels = Vec::from_iter(east.state().alerts().map(|it| json!(it.alert.labels)));
+            (labels.len() >= 2).then_some(labels)
+        });
+        assert_eq!(labels, [json!({ "peer": "west" }), json!({ "plan": "default/shop" })]);
+    }
 
     #[test]
     fn failing_receiver_is_reported_to_another() {
         let member = TestMember::start();
         let good = Webhook::start(&member, "good", 200);
         Webhook::start(&member, "dead", 503);
-        let mut spec = member.get("/alert-rules/receiver-failing").json["spec"].clone();
-        spec["for_ms"] = json!(0);
-        create(&member, "alert-rules", "at-once", &spec).expect(201);
+        copy_rule_without_delay(&member, "receiver-failing", "at-once");
         let alert = json!({
             "rule": "test", "severity": "info", "labels": {}, "summary": "Bad",
             "started_at": "2027-01-01T00:00:00Z",
         });
         let (rule, fired) = ("test".parse().unwrap(), vec![serde_json::from_value(alert).unwrap()]);
         member.propose(Command::Alert(AlertCommand::Transition { rule, fired, resolved: vec![] }));
-        start_alerts(&member, Duration::from_millis(500));
-        member.runtime.block_on(async {
-            let exporter = Exporter::start(member.telemetry.clone(), &[], &[], &member.data);
-            exporter.unwrap().sample_member(member.telemetry.clone(), Arc::default());
-        });
+        start_sampling_and_alerts(&member);
         let (_, alert) = eventually(|| {
             good.requests.lock().iter().find(|it| it.1["rule"] == "at-once").cloned()
         });
