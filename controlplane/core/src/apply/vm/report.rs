@@ -1,6 +1,7 @@
 //! Records the VM states that agents report. Ends a VM's operation when a report shows that it
 //! succeeded or failed.
 
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::{ObservedVm, TargetState, VmState};
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
@@ -107,7 +108,14 @@ impl Transaction<'_> {
         let is_terminating = target == TargetState::Absent && self.is_on_cloud_host(vm);
         let result = result.filter(|_| !is_terminating || report.state != VmState::Failed);
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
-        let has_arrived = report.state == VmState::Running || target.is_met_by(report.state);
+        let has_arrived_stopped = phase == Some(Phase::Switchover)
+            && vm.has_stopped_while_paused(report.state)
+            && self.version() >= Version::FEDERATION;
+        let has_arrived = vm.has_arrived(report.state) || has_arrived_stopped;
+        let result = result.or_else(|| {
+            let reason = "the VM migrated, but stopped while paused; resume it to start it";
+            has_arrived_stopped.then(|| OperationStatus::Failed { reason: reason.to_owned() })
+        });
         // A repeated report finds no open operation, so a forced stop is recorded once.
         let is_forced = report.forced_off && self.open_operation_of(report.id).is_some();
         let forced_message = is_forced.then(|| format!("{vm}: {}", ObservedVm::FORCED_OFF));

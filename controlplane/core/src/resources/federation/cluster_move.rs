@@ -229,7 +229,8 @@ impl Vm {
                 (is_current && is_running).then_some(MoveReport::Arrived)
             }
             MovePhase::Received => {
-                let has_arrived = is_running || self.status.target.is_met_by(report.state);
+                let has_arrived =
+                    self.has_arrived(report.state) || self.has_stopped_while_paused(report.state);
                 (is_current && has_arrived).then_some(MoveReport::Arrived)
             }
             MovePhase::Preparing(_) | MovePhase::HandedOver { .. } => None,

@@ -252,4 +252,16 @@ impl Vm {
             .as_ref()
             .is_some_and(|migration| migration.phase == Phase::Transferring)
     }
+
+    /// Whether the destination host, after the handover, proves by reporting `state` that it has
+    /// the VM. The source may then delete its copy.
+    pub(crate) fn has_arrived(&self, state: VmState) -> bool {
+        state == VmState::Running || self.status.target.is_met_by(state)
+    }
+
+    /// Whether `state` shows that the VM's paused guest has stopped, as after a power loss. No agent
+    /// starts it again, so a migration must end without waiting for the target state.
+    pub(crate) fn has_stopped_while_paused(&self, state: VmState) -> bool {
+        self.status.target == TargetState::Paused && state == VmState::Stopped
+    }
 }

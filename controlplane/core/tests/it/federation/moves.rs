@@ -180,6 +180,23 @@ fn source_keeps_its_disks_until_the_vm_has_arrived_and_even_if_it_is_then_delete
 }
 
 #[test]
+fn move_ends_if_a_paused_guest_stops_on_the_destination() {
+    let (mut east, mut west) = clusters();
+    east.run_web(|_| {});
+    east.lab.act(1, VmAction::Pause, 899).unwrap();
+    east.lab.report(1, VmState::Paused, "").unwrap();
+    east.start(VmMappings::default()).unwrap();
+    east.ask(&mut west);
+    west.lab.report(1, VmState::Stopped, "").unwrap();
+    assert_eq!(west.phase(), Some(Phase::Receiving));
+    east.hand_over();
+    east.ask(&mut west);
+    west.lab.report(1, VmState::Stopped, "").unwrap();
+    assert_eq!(east.ask(&mut west), MoveResponse::Arrived);
+    west.lab.act(1, VmAction::Resume, 901).unwrap();
+}
+
+#[test]
 fn mappings_apply_and_addresses_are_kept_where_they_fit() {
     for (subnet, mtu, expected) in [
         ("10.1.0.0/24", 1400, "10.1.0.77"),

@@ -16,6 +16,7 @@ use novacron_controlplane_core::resources::operation::OperationStatus;
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::{HaPolicy, ObservedVm, StopMode, TargetState, VmState};
 use proptest::prelude::*;
 
@@ -351,6 +352,27 @@ fn paused_vm_stays_paused_whether_its_migration_is_cancelled_or_completes() {
         world.settle();
         assert_eq!([0, 1].map(|at| world.hosts.machines[at].copy.domain), domains);
         assert!(world.lab.state.open_operation_of(vm(VM)).is_none());
+    }
+}
+
+#[test]
+fn migration_ends_if_a_paused_guest_stops_on_the_destination_but_not_in_cluster_version_1() {
+    for (version, phase) in
+        [(Version::FIRST, Phase::Switchover), (Version::FEDERATION, Phase::Cleanup)]
+    {
+        let mut lab = World::new().lab;
+        if version == Version::FEDERATION {
+            crate::federation::add_peer(&mut lab, "west", &[]);
+        }
+        assert_eq!(lab.state.version(), version);
+        lab.act(VM, VmAction::Pause, 70).unwrap();
+        lab.report(VM, VmState::Paused, "").unwrap();
+        migrate(&mut lab, 71).unwrap();
+        report_outcome(&mut lab, MigrationOutcome::Completed { attempt: 1 });
+        lab.report(VM, VmState::Stopped, "").unwrap();
+        let migration = lab.state.vm(vm(VM)).unwrap().status.migration.as_ref();
+        assert_eq!(migration.unwrap().phase, phase);
+        assert_eq!(lab.state.open_operation_of(vm(VM)).is_none(), phase == Phase::Cleanup);
     }
 }
 
