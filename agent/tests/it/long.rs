@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
 use novacron_protocol::vm::{DesiredVm, VmState};
 use novacron_protocol::wire::agent::FromAgent;
+use novacron_protocol::wire::telemetry::Batch;
 
 use crate::agent::{config, desired_vm, enrol};
 use crate::member::Member;
@@ -26,7 +27,7 @@ async fn thousand_idle_vms_use_little_memory() {
         };
         let member = Member::start();
         enrol(&config(dir.path(), &uri), &member).await;
-        let mut program = run(dir.path(), &uri);
+        let program = AgentProcess(run(dir.path(), &uri));
         let agent = member.accept(1).await;
         let vms: Vec<DesiredVm> = (1..=VMS_PER_HOST_MAX as u64).map(desired_vm).collect();
         agent.desire(1, &vms).await;
@@ -40,12 +41,22 @@ async fn thousand_idle_vms_use_little_memory() {
         // The timeout restarts with each agent report, so the test passes on a slow machine as long
         // as reports keep arriving.
         while agent.receive(running).await < VMS_PER_HOST_MAX {}
-        agent.batch(|batch| batch.layout().iter().any(|key| key.vm.is_some())).await;
-        let resident = resident_mib(&program);
+        // The bulk statistics of libvirt 9.0's test driver have only the state, so no VM has series.
+        let has_vm_series = |batch: &Batch| batch.layout().iter().any(|key| key.vm.is_some());
+        agent.batch(|batch| scheme == "test" || has_vm_series(batch)).await;
+        let resident = resident_mib(&program.0);
         println!("{VMS_PER_HOST_MAX} VMs on {scheme}: {resident} MiB");
-        program.kill().unwrap();
-        program.wait().unwrap();
         assert!(resident <= RESIDENT_MIB_MAX, "{resident} MiB on {scheme}");
+    }
+}
+
+/// Kills the agent when dropped, also after a failed assertion.
+struct AgentProcess(Child);
+
+impl Drop for AgentProcess {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
