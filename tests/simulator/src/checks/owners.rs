@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::resources::federation::cluster_move::MovePhase;
+use novacron_controlplane_core::resources::federation::cluster_move::{MoveEnd, MovePhase};
 use novacron_controlplane_core::resources::federation::reservation::ReservationSpec;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::vm::TargetState;
@@ -104,7 +104,9 @@ impl<'a> ClusterView<'a> {
             // A late offer can recreate the record of a migration that is over.
             Some(moving) if matches!(moving.phase, MovePhase::Receiving { .. }) => {
                 let mut moves = peer.state.cluster_moves();
+                let mut finished = peer.state.finished_moves();
                 moves.any(|(source, it)| it.id == moving.id && peer.has_handed_over(source))
+                    || finished.any(|(id, it)| *id == moving.id && it.end == MoveEnd::GivenUp)
             }
             _ => !self.has_handed_over(vm),
         };

@@ -1,7 +1,7 @@
 //! Runs two peered clusters in one virtual time, each with its own faults, over an unreliable link.
 //!
-//! An operator in each cluster migrates VMs to the other, cancels migrations, and makes reservations
-//! that are never used.
+//! An operator in each cluster migrates VMs to the other, cancels migrations, gives up VMs after
+//! their handover, and makes reservations that are never used.
 
 mod exchange;
 
@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{FederationCommand, MoveCommand, OperationCommand};
+use novacron_controlplane_core::resources::federation::cluster_move::MovePhase;
 use novacron_controlplane_core::resources::federation::reservation::ReservationCommand;
+use novacron_protocol::federation::migration::MigrationOwner;
 use novacron_protocol::{Millis, ObjectId, OperationId};
 
 use self::exchange::{PeerMessage, ServedRequest};
@@ -145,6 +147,12 @@ impl<'a> Federation<'a> {
                 spec: Box::new(vm.spec.clone()),
                 ttl: Millis(rng.within(1_000..10_000)),
             })),
+            // The other decisions are safe only if the operator knows the state of both clusters.
+            (5..15, Some(moving)) if matches!(moving.phase, MovePhase::HandedOver { .. }) => {
+                let expected = Some(vm.meta.generation);
+                MoveCommand::Resolve { vm: vm.meta.id, owner: MigrationOwner::Peer, expected }
+                    .into()
+            }
             _ => return None,
         })
     }
