@@ -209,6 +209,19 @@ impl RecoveryPlanStatus {
 }
 
 impl RecoveryPlan {
+    /// Describes a replica that is more than two replication intervals old at the time `now`.
+    pub fn overdue_replica(&self, now: Timestamp) -> Option<String> {
+        self.status.members.iter().find_map(|member| {
+            let (name, interval) = (&member.vm.name, member.vm.spec.replicate?.0);
+            (now > member.replica_at()? + interval + interval).then(|| {
+                format!(
+                    "the replica of VM {name} is older than twice its interval of {interval}; \
+                     check both hosts and the link between them"
+                )
+            })
+        })
+    }
+
     /// The claim of a VM that joins the plan, or is taken over, now.
     pub(crate) fn new_claim(&self) -> OwnershipClaim {
         let RecoveryPlanStatus { cluster: peer, epoch, .. } = self.status;
@@ -451,14 +464,11 @@ impl State {
             && self.recovery_problem(plan).is_none()
     }
 
-    /// Whether `plan` has no problem, and each of its VMs has a replica that is at most two
-    /// replication intervals old at the time `now`.
+    /// Whether `plan` has no problem, and a recent replica of each VM at the time `now`.
     pub fn is_plan_healthy(&self, plan: &RecoveryPlan, now: Timestamp) -> bool {
-        let is_recent = |member: &PlanMember| {
-            let replica = member.replica_at().zip(member.vm.spec.replicate);
-            replica.is_some_and(|(at, interval)| now <= at + interval.0 + interval.0)
-        };
-        plan.status.members.iter().all(is_recent) && self.recovery_problem(plan).is_none()
+        plan.status.members.iter().all(|member| member.replica_at().is_some())
+            && plan.overdue_replica(now).is_none()
+            && self.recovery_problem(plan).is_none()
     }
 
     /// Builds this cluster's report on `plan`. Its user-data is still encrypted.

@@ -60,6 +60,7 @@ impl ApiKind for RecoveryPlanSpec {
         };
         let link_error = api.federation.links.status(status.cluster).error;
         let unreachable = link_error.map(|_| format!("peer {} is unreachable", plan.spec.peer));
+        let overdue = plan.overdue_replica(api.clock.timestamp());
         RecoveryPlanView {
             meta: view::meta(&plan.meta),
             spec: plan.spec.clone(),
@@ -67,7 +68,7 @@ impl ApiKind for RecoveryPlanSpec {
             failed_over: status.is_failed_over(),
             epoch: status.epoch,
             state: state.recovery_state(plan),
-            problem: state.recovery_problem(plan).or(unreachable),
+            problem: state.recovery_problem(plan).or(unreachable).or(overdue),
             vms: status.members.iter().map(vm_view).collect(),
         }
     }

@@ -34,6 +34,8 @@ fn standby_takes_over_only_by_force_and_has_the_image_and_user_data() {
     let replicas = vec![ObservedReplica { vm, status }];
     west.propose(HostCommand::ObserveReplicas { host, replicas }.into());
     eventually(|| east.get("/vms/db").json["replica"]["at"].as_str().map(drop));
+    let problem = || west.get("/recovery-plans/shop").json["problem"].to_string();
+    eventually(|| problem().contains("older than twice its interval of 1m").then_some(()));
 
     // The owner answers a planned failover, and its VM has no host.
     let refused = west.post("/recovery-plans/shop/failover", json!({})).expect(409);
