@@ -47,7 +47,7 @@ pub fn requests(state: &State) -> Vec<(ClusterId, MoveRequest)> {
         let step = match finished.end {
             MoveEnd::Arrived => MoveStep::Query { host: finished.host, has_arrived: true },
             MoveEnd::GivenUp => MoveStep::Commit { host: finished.host },
-            MoveEnd::TakenBack => MoveStep::Withdraw,
+            MoveEnd::TakenBack | MoveEnd::KeptByBoth => MoveStep::Withdraw,
         };
         (finished.cluster, MoveRequest { id, vm: finished.vm, step })
     });
@@ -114,7 +114,7 @@ pub fn response(state: &State, cluster: ClusterId, request: &MoveRequest) -> Mov
             return prepare_response(state, key, offer).unwrap_or(MoveResponse::Pending);
         }
         MoveStep::Commit { host } => commit_response(state, key, *host),
-        MoveStep::Withdraw => state.cluster_move(key).map(|_| MoveResponse::Pending),
+        MoveStep::Withdraw => withdraw_response(state, key),
         MoveStep::Query { host, has_arrived } => query_response(state, key, *host, *has_arrived),
     };
     // After a restore of the control plane, a host may still report the move.
@@ -157,6 +157,14 @@ fn commit_response(state: &State, key: MoveKey, host: HostId) -> Option<MoveResp
     incoming.map(|_| MoveResponse::Pending)
 }
 
+fn withdraw_response(state: &State, key: MoveKey) -> Option<MoveResponse> {
+    if state.cluster_move(key).is_some() {
+        return Some(MoveResponse::Pending);
+    }
+    let vm = state.vm(key.vm).filter(|vm| vm.status.cluster_move.is_none())?;
+    state.peer_cluster(key.cluster)?.grants(&vm.meta.project).then_some(MoveResponse::Arrived)
+}
+
 fn query_response(
     state: &State,
     key: MoveKey,
@@ -177,7 +185,8 @@ fn query_response(
         Some(MoveEnd::GivenUp) => return Some(MoveResponse::HandedOver),
         // `Unknown` would make the destination delete disks that may be the only ones.
         Some(MoveEnd::TakenBack) => return Some(MoveResponse::Pending),
-        Some(MoveEnd::Arrived) | None => {}
+        Some(MoveEnd::KeptByBoth) if !has_arrived => return Some(MoveResponse::Pending),
+        Some(MoveEnd::Arrived | MoveEnd::KeptByBoth) | None => {}
     }
     let hosts = state.hosts_with(&HostKey::Leftover(key.vm));
     let mut moves = hosts.filter_map(|host| host.leftover(key.vm)?.cluster_move);
@@ -204,7 +213,7 @@ pub fn handle_response(
         {
             return None;
         }
-        (MoveStep::Commit { .. }, MoveResponse::Arrived) => MoveEvent::Arrived,
+        (MoveStep::Commit { .. } | MoveStep::Withdraw, MoveResponse::Arrived) => MoveEvent::Arrived,
         (MoveStep::Query { .. }, MoveResponse::HandedOver) => MoveEvent::HandedOver,
         (
             MoveStep::Commit { .. } | MoveStep::Withdraw | MoveStep::Query { .. },

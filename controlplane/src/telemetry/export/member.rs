@@ -93,7 +93,7 @@ impl MemberSampler {
         }
         for peer in state.peer_clusters() {
             let is_up = (self.reaches_cluster)(peer.meta.id);
-            push("peer_cluster_up", &[("peer", peer.meta.name.as_str())], u64::from(is_up));
+            push("peer_cluster_up", &[("peer_cluster", peer.meta.name.as_str())], u64::from(is_up));
         }
         for plan in state.recovery_plans() {
             // The label `project` is reserved for the series of VMs.
@@ -101,7 +101,10 @@ impl MemberSampler {
             let is_healthy = state.is_plan_healthy(plan, through);
             push("recovery_plan_healthy", &[("plan", &name)], u64::from(is_healthy));
         }
-        push("migrations_in_doubt", &[], state.moves_in_doubt() as u64);
+        for vm in state.moves_in_doubt().into_iter().filter_map(|vm| state.vm(vm)) {
+            let name = format!("{}/{}", vm.meta.project, vm.meta.name);
+            push("migration_in_doubt", &[("migration", &name)], 1);
+        }
         if self.telemetry.cluster.status().ready {
             for usage in cluster_usage(&state, &self.telemetry.forecasts()) {
                 let resource = usage.resource.to_string();

@@ -121,17 +121,17 @@ fn member_rules() -> Vec<Row> {
 }
 
 fn federation_rules() -> Vec<Row> {
-    let peer = down("member_peer_cluster_up", "peer");
+    let peer = down("member_peer_cluster_up", "peer_cluster");
     let plan = down("member_recovery_plan_healthy", "plan");
     let in_doubt = SeriesQuery {
         aggregate: Some(Aggregation::Max),
-        ..over(query("member_migrations_in_doubt", Last), 1)
+        ..sum_by(over(query("member_migration_in_doubt", Last), 1), &["migration"])
     };
     let in_doubt = above(in_doubt, None, 0.0);
     vec![
         ("peer-unreachable", Warning, 5, "No member reaches the peer cluster", peer),
         ("recovery-plan-unhealthy", Warning, 15, "The plan has a problem or an old replica", plan),
-        ("migration-in-doubt", Critical, 1, "A migration between clusters is in doubt", in_doubt),
+        ("migration-in-doubt", Critical, 2, "The VM's migration needs an operator", in_doubt),
     ]
 }
 

@@ -17,6 +17,7 @@ use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::migration::{
     ClusterMigrationPhase, ClusterMigrationView, DesiredMove, MigrationOwner, MoveOffer,
 };
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
 use novacron_protocol::network::NetworkPort;
@@ -83,6 +84,9 @@ pub enum MoveEnd {
     GivenUp,
     /// An operator of the source has kept the VM.
     TakenBack,
+    /// An operator of the source has kept the VM, but the destination has it too. This lasts until
+    /// one of the copies is deleted.
+    KeptByBoth,
 }
 
 /// Identifies a move in a command. Such a command has no effect on any other move of the VM.
@@ -265,10 +269,12 @@ impl State {
     pub fn cluster_migration_view(&self, vm: &Vm) -> Option<ClusterMigrationView> {
         let moving = vm.status.cluster_move.as_ref()?;
         let cluster = moving.cluster_name.clone();
+        let down = self.host_of(vm).filter(|it| it.status.connectivity == Connectivity::Down);
+        let down = down.map(|host| format!("{host} is down"));
         let cause = match moving.phase {
-            MovePhase::Preparing(_) | MovePhase::Transferring(_) | MovePhase::Cancelling(_) => None,
+            MovePhase::Preparing(_) => None,
             MovePhase::Received if vm.has_failed() => Some("the VM has failed here".to_owned()),
-            MovePhase::Received => None,
+            MovePhase::Transferring(_) | MovePhase::Cancelling(_) | MovePhase::Received => down,
             _ if self.peer_cluster(moving.cluster).is_none() => {
                 Some(format!("cluster {cluster} is no longer a peer"))
             }
@@ -277,14 +283,17 @@ impl State {
             }
             MovePhase::HandedOver { .. } | MovePhase::Receiving { .. } => None,
         };
-        let problem = cause.map(|cause| format!("{cause}; use `novacron vm resolve-migration`"));
+        let problem = cause.map(|cause| format!("{cause}; see `novacron vm resolve-migration`"));
         Some(ClusterMigrationView { cluster, phase: moving.phase.kind(), problem })
     }
 
-    /// Counts the moves that are known to need an operator's decision.
-    pub fn moves_in_doubt(&self) -> usize {
-        let views = self.cluster_moves().filter_map(|(vm, _)| self.cluster_migration_view(vm));
-        views.filter(|view| view.problem.is_some()).count()
+    /// The VMs whose moves are known to need an operator's decision.
+    pub fn moves_in_doubt(&self) -> BTreeSet<VmId> {
+        let has_problem =
+            |vm: &&Vm| self.cluster_migration_view(vm).is_some_and(|it| it.problem.is_some());
+        let stuck = self.cluster_moves().map(|(vm, _)| vm).filter(has_problem);
+        let kept = self.finished_moves.values().filter(|it| it.end == MoveEnd::KeptByBoth);
+        stuck.chain(kept.filter_map(|it| self.vm(it.vm))).map(|vm| vm.meta.id).collect()
     }
 
     /// Rebuilds a move from the record that an agent holds, after a restore of the control plane.

@@ -21,7 +21,7 @@ use novacron_protocol::vm::{
 use novacron_protocol::{ByteCount, ClusterId, ObjectId, VcpuCount};
 
 use super::{add_peer, grant};
-use crate::fixture::{Fixture, host, id, name, new_vm, operation, vm};
+use crate::fixture::{Fixture, event_lines, host, id, name, new_vm, operation, vm};
 use crate::restore::restored;
 
 const MOVE: u128 = 900;
@@ -421,6 +421,7 @@ fn unfinished_transfer_is_given_up_only_if_the_host_is_down_and_the_destination_
     east.lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     assert!(east.resolve(MigrationOwner::Peer).unwrap_err().message.contains("may still run it"));
     east.lab.apply(HostCommand::ConfirmDown { host: host(1), vms: FailoverScope::All }).unwrap();
+    assert!(east.problem().unwrap().starts_with("host h1 is down"));
     east.resolve(MigrationOwner::Peer).unwrap();
     east.ask(&mut west);
     west.lab.report(1, VmState::Failed, "no domain").unwrap();
@@ -439,6 +440,30 @@ fn vm_taken_back_by_the_source_leaves_its_disks_in_the_destination() {
     assert_eq!(east.ask(&mut west), MoveResponse::Unknown);
     assert_eq!((west.phase(), west.desired().retention), (None, DiskRetention::All));
     assert_eq!(east.lab.state.finished_moves().count(), 0);
+}
+
+#[test]
+fn vm_taken_back_after_its_arrival_is_in_doubt_until_either_copy_is_deleted() {
+    for is_deleted_in_source in [false, true] {
+        let (mut east, mut west) = transferring();
+        east.hand_over();
+        west.lab.report(1, VmState::Running, "").unwrap();
+        east.resolve(MigrationOwner::Here).unwrap();
+        for _ in 0..2 {
+            assert_eq!(east.ask(&mut west), MoveResponse::Arrived);
+        }
+        assert_eq!(west.ask(&mut east), MoveResponse::Unknown);
+        assert_eq!(east.lab.state.moves_in_doubt(), [vm(1)].into());
+        assert_eq!(event_lines(&east.lab.state).matches("also arrived in cluster west").count(), 1);
+        let targets = [&east, &west].map(|side| side.desired().target);
+        assert_eq!(targets, [TargetState::Stopped, TargetState::Running]);
+
+        let lab = if is_deleted_in_source { &mut east.lab } else { &mut west.lab };
+        lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
+        lab.report(1, VmState::Absent, "").unwrap();
+        east.ask(&mut west);
+        assert_eq!([&east, &west].map(|side| side.lab.state.finished_moves().count()), [0, 0]);
+    }
 }
 
 #[test]

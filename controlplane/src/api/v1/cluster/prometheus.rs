@@ -238,7 +238,7 @@ fn cluster_migration_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt
     let help = "VMs that are migrating to or from other clusters, by `phase`";
     out.family("novacron_cluster_migrations", help, counts)?;
     let help = "Migrations between clusters that cannot end without an operator";
-    out.gauge("novacron_cluster_migrations_in_doubt", help, state.moves_in_doubt())
+    out.gauge("novacron_cluster_migrations_in_doubt", help, state.moves_in_doubt().len())
 }
 
 fn drill_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

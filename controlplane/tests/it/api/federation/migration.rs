@@ -50,6 +50,16 @@ fn hand_over(east: &TestMember, vm: VmId, host: HostId) {
     east.propose(HostCommand::Observe { host, generation, vms: vec![report] }.into());
 }
 
+/// Returns `east` and `west` when `web` has been handed over to `west`, but has not arrived.
+pub(crate) fn handed_over() -> (TestMember, TestMember) {
+    let (east, west) = peered();
+    let ((vm, from), _) = (run_web(&east), reachable_host(&west));
+    migrate(&east);
+    hand_over(&east, vm, from);
+    await_phase(&west, "received");
+    (east, west)
+}
+
 #[test]
 fn vm_arrives_with_its_id_image_and_user_data() {
     let (east, west) = peered();

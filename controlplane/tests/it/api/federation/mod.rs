@@ -2,7 +2,7 @@
 
 mod forwarding;
 mod image;
-mod migration;
+pub(super) mod migration;
 mod peering;
 mod placement;
 mod recovery;

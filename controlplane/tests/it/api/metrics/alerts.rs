@@ -290,6 +290,7 @@ mod long {
     use novacron_controlplane::telemetry::export::Exporter;
 
     use super::*;
+    use crate::api::federation::migration::handed_over;
     use crate::api::federation::{peer, peered};
 
     fn copy_rule_without_delay(member: &TestMember, rule: &str, name: &str) {
@@ -324,7 +325,17 @@ mod long {
             let labels = Vec::from_iter(east.state().alerts().map(|it| json!(it.alert.labels)));
             (labels.len() >= 2).then_some(labels)
         });
-        assert_eq!(labels, [json!({ "peer": "west" }), json!({ "plan": "default/shop" })]);
+        assert_eq!(labels, [json!({ "peer_cluster": "west" }), json!({ "plan": "default/shop" })]);
+    }
+
+    #[test]
+    fn migration_in_doubt_is_reported_with_its_vm() {
+        let (east, west) = handed_over();
+        west.post("/vms/web/migration/resolve", json!({ "owner": "peer" })).expect(204);
+        copy_rule_without_delay(&east, "migration-in-doubt", "at-once");
+        start_sampling_and_alerts(&east);
+        let labels = eventually(|| east.state().alerts().next().map(|it| json!(it.alert.labels)));
+        assert_eq!(labels, json!({ "migration": "default/web" }));
     }
 
     #[test]

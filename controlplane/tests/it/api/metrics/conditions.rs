@@ -98,9 +98,9 @@ impl RuleLab {
                 ("member_telemetry_errors_total", &[("reason", "evicted-blocks")], n),
                 ("member_peer_up", &[("peer", "m2")], pick(1.0, 0.0)),
                 ("member_receiver_up", &[("receiver", "chat")], pick(1.0, 0.0)),
-                ("member_peer_cluster_up", &[("peer", "west")], pick(1.0, 0.0)),
+                ("member_peer_cluster_up", &[("peer_cluster", "west")], pick(1.0, 0.0)),
                 ("member_recovery_plan_healthy", &[("plan", "default/shop")], pick(1.0, 0.0)),
-                ("member_migrations_in_doubt", &[], pick(0.0, 1.0)),
+                ("member_migration_in_doubt", &[("migration", "default/web")], pick(0.0, 1.0)),
                 ("member_disk_avail_bytes", &[], pick(2.2e9, 2.1e9)),
                 ("member_export_lag_seconds", &[("receiver", "main")], pick(899.0, 901.0)),
             ];

@@ -26,8 +26,15 @@ impl State {
     pub(crate) fn move_expects(&self, key: MoveKey, event: &MoveEvent) -> bool {
         use {MoveEvent as E, MovePhase as P};
         let Some((vm, moving)) = self.cluster_move(key) else {
-            return self.finished_move(key).is_some_and(|finished| {
-                *event == E::Unknown || (*event == E::Arrived && finished.end == MoveEnd::GivenUp)
+            let vm = self.vm(key.vm);
+            return self.finished_move(key).is_some_and(|finished| match (finished.end, event) {
+                (_, E::Unknown) | (MoveEnd::GivenUp, E::Arrived) => true,
+                // While the VM moves again, the destination may have it because of that move.
+                (MoveEnd::TakenBack, E::Arrived) => {
+                    vm.is_none_or(|vm| vm.status.cluster_move.is_none())
+                }
+                (MoveEnd::KeptByBoth, E::Arrived) => vm.is_none(),
+                _ => false,
             });
         };
         let is_outdated = self.host_of(vm).is_some_and(|host| host.status.needs_resync);
@@ -82,9 +89,12 @@ impl Transaction<'_> {
 
     fn advance_move(&mut self, key: MoveKey, event: &MoveEvent) {
         let Some(phase) = self.cluster_move(key).map(|(_, moving)| moving.phase.clone()) else {
-            let finished = self.finished_moves.remove(&key.id);
-            if let Some(finished) = finished.filter(|finished| finished.end == MoveEnd::Arrived) {
-                self.touch_host(finished.host);
+            match self.finished_moves.remove(&key.id) {
+                Some(it) if it.end == MoveEnd::Arrived => _ = self.touch_host(it.host),
+                Some(it) if it.end == MoveEnd::TakenBack && *event == MoveEvent::Arrived => {
+                    self.report_second_owner(key.id, it);
+                }
+                _ => {}
             }
             return;
         };

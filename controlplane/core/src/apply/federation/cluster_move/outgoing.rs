@@ -10,6 +10,7 @@ use novacron_protocol::{ClusterId, HostId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::federation::cluster_move::{ClusterMove, FinishedMove, MoveEnd, MovePhase};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
@@ -136,6 +137,21 @@ impl Transaction<'_> {
         self.remember_decision(id, MoveEnd::TakenBack);
         self.update_vm(id, |status| status.target = TargetState::Stopped);
         self.abort_move(id, "an operator kept the VM in this cluster, where it is stopped");
+    }
+
+    /// Records that the destination also has a VM that an operator took back, unless it is gone from
+    /// here. Either copy may have newer data, so neither is removed.
+    pub(super) fn report_second_owner(&mut self, id: OperationId, finished: FinishedMove) {
+        let (Some(vm), Some(peer)) = (self.vm(finished.vm), self.peer_cluster(finished.cluster))
+        else {
+            return;
+        };
+        let message = format!(
+            "{vm} was kept here, but has also arrived in cluster {}; delete one of the two copies",
+            peer.meta.name
+        );
+        self.emit(EventKind::VmChanged, ResourceId::Vm(finished.vm), message);
+        self.finished_moves.insert(id, FinishedMove { end: MoveEnd::KeptByBoth, ..finished });
     }
 
     /// Leaves a VM whose move is in doubt to the destination.
