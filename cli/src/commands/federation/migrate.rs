@@ -64,7 +64,9 @@ pub(crate) fn resolve(invocation: &Invocation, args: &ResolveArgs) -> CliResult 
     let vm = resolve::find::<VmView>(client, &args.vm)?.view.meta;
     let (owner, result) = match args.owner {
         OwnerChoice::Here => (MigrationOwner::Here, "belongs to this cluster"),
-        OwnerChoice::Peer => (MigrationOwner::Peer, "belongs to the other cluster"),
+        OwnerChoice::Peer => {
+            (MigrationOwner::Peer, "belongs to the other cluster; its disks here become volumes")
+        }
     };
     let target = format!("/vms/{}/migration/resolve", vm.id);
     client.execute(&ApiRequest::post_json(&target, &ResolveMigration { owner }))?;
