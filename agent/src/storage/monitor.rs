@@ -30,6 +30,8 @@ const CEPH_INTERVAL: Duration = Duration::from_secs(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(40);
 /// The pause between two measurements of a pool is this many times the duration of one.
 const MEASURE_PAUSE_FACTOR: u32 = 20;
+/// Limit on that pause, because a measurement that spans an outage says nothing about its cost.
+const MEASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Interval for deleting unused base images. A new VM often needs them again.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval between checks for changed firmware state, which a host failure would lose.
@@ -183,7 +185,8 @@ impl PoolWorker {
             });
             match measured.await {
                 Ok(Some(found)) => {
-                    next_measurement = began + began.elapsed() * MEASURE_PAUSE_FACTOR;
+                    let latest = Instant::now() + MEASURE_PAUSE_MAX;
+                    next_measurement = latest.min(began + began.elapsed() * MEASURE_PAUSE_FACTOR);
                     self.update(|report| {
                         let space = report.space.get_or_insert(found);
                         space.capacity = with_hysteresis(space.capacity, found.capacity);
