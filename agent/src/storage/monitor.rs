@@ -180,7 +180,11 @@ impl PoolWorker {
             let is_due = began >= next_measurement;
             let measured = self.on_thread(move |DiskCopier { vms, .. }, pool| {
                 let name = Some(&pool.name);
-                let is_complete = vms.volumes().scan(name)?;
+                // Measure even if the listing fails, so that the free space does not go stale.
+                let is_complete = vms.volumes().scan(name).unwrap_or_else(|error| {
+                    tracing::debug!(%error, "cannot list storage pool");
+                    pool.is_manager
+                });
                 (is_complete && is_due).then(|| vms.dirs().require(name)?.space()).transpose()
             });
             match measured.await {
@@ -194,7 +198,7 @@ impl PoolWorker {
                     });
                 }
                 Ok(None) => {}
-                Err(error) => tracing::debug!(%error, "cannot list or measure storage pool"),
+                Err(error) => tracing::debug!(%error, "cannot measure storage pool"),
             }
             pause(&mut desired_rx).await;
         }
