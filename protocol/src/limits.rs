@@ -152,7 +152,7 @@ pub const PASSWORD_LEN_MAX: usize = 256;
 pub const PUBLIC_BODY_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of custom roles.
 pub const ROLES_MAX: usize = 1_000;
-/// Maximum number of rules in a role, and of verbs or kinds in a rule.
+/// Maximum number of rules in a role, and of verbs in a rule.
 pub const ROLE_RULES_MAX: usize = 32;
 /// Maximum number of role bindings in a cluster.
 pub const BINDINGS_MAX: usize = 50_000;

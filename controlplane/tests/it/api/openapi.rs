@@ -68,6 +68,14 @@ fn documented_bounds_of_vm_fields_are_the_enforced_ones() {
     }
 }
 
+#[test]
+fn one_rule_can_name_every_documented_kind() {
+    let kinds = &DOCUMENT.json["components"]["schemas"]["AccessKind"]["enum"];
+    let spec = serde_json::json!({ "rules": [{ "verbs": ["read"], "kinds": kinds }] });
+    let role = serde_json::json!({ "name": "reader", "spec": spec });
+    TestMember::start().post("/roles", role).expect(201);
+}
+
 mod integrations {
     use std::path::Path;
     use std::process::Command;

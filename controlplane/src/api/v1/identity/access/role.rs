@@ -20,6 +20,9 @@ use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
 use crate::api::v1::view;
 
+/// Maximum number of kinds in a rule. A rule must be able to name every kind.
+const RULE_KINDS_MAX: usize = 64;
+
 pub(crate) fn group() -> RouteGroup {
     crud::group::<RoleSpec>().with([
         crud::list::<RoleSpec>().handled_by(list),
@@ -76,14 +79,14 @@ impl Creatable for RoleSpec {
 }
 
 fn validate(RoleInput { rules }: RoleInput) -> Result<RoleSpec, ApiError> {
-    let check_len = |pointer: &str, len: usize| match len {
-        1..=ROLE_RULES_MAX => Ok(()),
-        _ => Err(ApiError::invalid(pointer, format!("must have 1 to {ROLE_RULES_MAX} entries"))),
+    let check_len = |pointer: &str, len: usize, max: usize| match (1..=max).contains(&len) {
+        true => Ok(()),
+        false => Err(ApiError::invalid(pointer, format!("must have 1 to {max} entries"))),
     };
-    check_len("/spec/rules", rules.len())?;
+    check_len("/spec/rules", rules.len(), ROLE_RULES_MAX)?;
     for (at, rule) in rules.iter().enumerate() {
-        check_len(&format!("/spec/rules/{at}/verbs"), rule.verbs.len())?;
-        check_len(&format!("/spec/rules/{at}/kinds"), rule.kinds.len())?;
+        check_len(&format!("/spec/rules/{at}/verbs"), rule.verbs.len(), ROLE_RULES_MAX)?;
+        check_len(&format!("/spec/rules/{at}/kinds"), rule.kinds.len(), RULE_KINDS_MAX)?;
     }
     Ok(RoleSpec { rules })
 }
