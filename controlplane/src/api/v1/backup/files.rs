@@ -40,7 +40,7 @@ pub(super) fn all() -> impl IntoIterator<Item = Route> {
 async fn list_files(mut ctx: RequestContext) -> ApiResult {
     let path = path_param(&mut ctx)?;
     let offset = ctx.params.one::<u32>("offset")?.unwrap_or(0);
-    let state = ctx.read_latest().await?.state;
+    let state = ctx.read().await?.state;
     let backup = ctx.find::<BackupSpec>(&state)?;
     if path.is_empty() {
         let disks = disks(backup)?;
@@ -71,7 +71,7 @@ async fn list_files(mut ctx: RequestContext) -> ApiResult {
         content_type = "application/octet-stream", body = Vec<u8>)))]
 async fn download_file(mut ctx: RequestContext) -> Result<Response, ApiError> {
     let path = path_param(&mut ctx)?;
-    let state = ctx.read_latest().await?.state;
+    let state = ctx.read().await?.state;
     let backup = ctx.find::<BackupSpec>(&state)?;
     let (_, name) = path
         .rsplit_once('/')
