@@ -10,7 +10,7 @@ import schemathesis
 # Rules that JSON Schema cannot express, as patterns for "POINTER: MESSAGE".
 RULES = {
     "depends on the state of the cluster": [
-        r"there is no (image|pool|role|secret|user|volume) |is not among the projects of",
+        r"there is no (image|peer|pool|role|secret|user|volume) |is not among the projects of",
         r"unless the pool is shared|cannot change the location|/key: is required for Ceph",
         r"cannot be changed|are read-only for hosts",
         r"the image has no disk|replicate requires a VM with at least one disk",
@@ -30,12 +30,15 @@ RULES = {
         r"must select the VM|\) contradicts |max_watts must be from",
         r"/below: must not be greater than",
         r"/ends_at: must be after|/repeat_days: must be longer",
-        r"start: must not be after the end|since_ms: cannot be combined with start",
+        r"(start|from): must not be after the |since_ms: cannot be combined with start",
         r"another (disk|NIC) |is used twice|is reserved for the root disk",
+        r"is listed twice|two names map to the same one|only together with `to_cluster`",
+        r"/to_cluster: cannot be combined with|is not supported on cloud hosts",
     ],
-    "relates a query parameter to a header or the body": [
+    "relates a query parameter to another, a header or the body": [
         r"If-Match: cannot be combined with lost=true",
         r"a cluster-wide binding must be in project",
+        r"all_projects: a peer can be asked about only one project",
     ],
     "limits a total, or UTF-8 bytes instead of characters": [
         r"must total at most|at most \d+ labels|the bus is full",
@@ -54,6 +57,8 @@ RULES = {
         r"quotes and regular expressions are not supported",
     ],
     "has a pattern that schemathesis drops": [r"^\?match: expected label=value"],
+    "decodes a peer token": [r"^/spec/token: "],
+    "parses a size with a unit": [r"^\?(memory|disk): .* is not a size"],
     "parses a nested query string": [r"^\?query: "],
     "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],
 }
@@ -79,7 +84,7 @@ def before_call(ctx, case, kwargs):
     """Points three of four requests at existing objects, so that a 404 does not hide a refusal."""
     if next(REQUESTS) % 4 == 0 or case.method == "DELETE":
         return
-    for name in ("project", "page_token"):
+    for name in ("cluster", "project", "page_token"):
         case.query.pop(name, None)
     for name in ("If-Match", "Idempotency-Key"):
         case.headers.pop(name, None)

@@ -37,6 +37,7 @@ pub(super) fn bound_schemas(schemas: &mut Value) {
         .chain(group_bounds())
         .chain(network_bounds())
         .chain(schedule_bounds())
+        .chain(federation_bounds())
     {
         for target in targets.split(' ') {
             let pointer = format!("/{}", target.replace('.', "/properties/"));
@@ -65,11 +66,12 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
         "function" => json!({ "enum": query::WindowFunction::VARIANTS }),
         "aggregate" => json!({ "enum": query::Aggregation::VARIANTS }),
         "percentile" => range(0, 100),
+        "cpus" => range(limits::VCPUS_MIN, limits::VCPUS_MAX),
         "query" => json!({ "maxItems": query::BATCH_QUERIES_MAX }),
         "sort" => json!({ "enum": VmSort::VARIANTS }),
         "top" => range(1, query::QUERY_TOP_MAX),
         "tail_bytes" => range(1, limits::CONSOLE_TAIL_BYTES_MAX),
-        "project" | "snapshot" => pattern(NAME),
+        "cluster" | "project" | "snapshot" => pattern(NAME),
         "digest" => pattern(DIGEST),
         "from" | "to" if parameter["schema"]["format"] == "date" => pattern(&format!("({DATE})")),
         "since" | "until" | "start" | "end" => {
@@ -126,6 +128,19 @@ fn schedule_bounds() -> Vec<(&'static str, Value)> {
         ("ScheduleSettings.retries", range(0, limits::SCHEDULE_RETRIES_MAX)),
         ("ScheduleSettings.retry_delay_s", range(1, limits::SCHEDULE_DELAY_S_MAX)),
         ("ScheduleSettings.jitter_s", range(0, limits::SCHEDULE_DELAY_S_MAX)),
+    ]
+}
+
+fn federation_bounds() -> Vec<(&'static str, Value)> {
+    let network = pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,62}");
+    let pool = pattern(&format!("(-|{NAME})"));
+    vec![
+        ("CreatePeerToken.ttl_ms", range(TOKEN_TTL_MIN, TOKEN_TTL_MAX)),
+        ("RecoveryPlanSpec.vms", json!({ "maxItems": limits::RECOVERY_PLAN_VMS_MAX })),
+        ("RecoveryStep.delay_s", range(0, limits::START_DELAY_S_MAX)),
+        ("VmMappings.networks VmMappings.pools", json!({ "maxProperties": limits::MAPPINGS_MAX })),
+        ("VmMappings.networks/propertyNames VmMappings.networks/additionalProperties", network),
+        ("VmMappings.pools/propertyNames VmMappings.pools/additionalProperties", pool),
     ]
 }
 

@@ -35,11 +35,12 @@ pub(super) fn responses() -> Value {
 /// Adds the error statuses that `route` can return to its `responses`.
 pub(super) fn add(group: &RouteGroup, route: &Route, responses: &mut Value) {
     let is_health_check = route.path.starts_with("/health");
+    let is_preview = route.path.ends_with("/schedule-preview");
     let rules: [(bool, &[u16]); 8] = [
         (true, &[400, 408, 413, 500, 503]),
         (!is_health_check, &[401, 403, 404, 429]),
         (route.path.starts_with(PREFIX), &[409, 502]),
-        (route.method != Method::GET || route.path.contains("}/"), &[422]),
+        (route.method != Method::GET || route.path.contains("}/") || is_preview, &[422]),
         (route.operation.get("requestBody").is_some(), &[415]),
         (route.handler.rule.conditional, &[412]),
         (group.tag == "events", &[410]),
