@@ -14,10 +14,7 @@ cpu=$(cpu_of "$arch")
 
 if [ -z "$programs" ]; then
     [ "$arch" = "$NATIVE" ] || die "cannot package $arch programs without NOVACRON_BIN_DIR"
-    # The control plane embeds the dashboard.
-    make --no-print-directory dashboard
-    packaging/release/cross-env.sh "$arch" cargo build --locked --profile "$PROFILE" \
-        --features novacron-controlplane/jemalloc "${PACKAGES[@]/#*:/--package=}"
+    packaging/release/build.sh
     programs=${CARGO_TARGET_DIR:-target}/${PROFILE/#dev/debug}
 fi
 

@@ -10,23 +10,20 @@ cd "$(dirname "$0")/../.."
 . packaging/release/common.sh
 
 arches=${*:-$(architectures)}
-crates=("${PACKAGES[@]/#*:/--package=}")
-# The control plane embeds the dashboard.
-make --no-print-directory dashboard
 
 for arch in $arches; do
     target=$(cpu_of "$arch")-unknown-linux-gnu
-    built=${CARGO_TARGET_DIR:-target}/$target/${PROFILE/#dev/debug}
+    cross_built=${CARGO_TARGET_DIR:-target}/$target/${PROFILE/#dev/debug}
+    built=$cross_built
+    [ "$arch" != "$NATIVE" ] || built=${CARGO_TARGET_DIR:-target}/${PROFILE/#dev/debug}
     out=target/programs/$arch
-    options=(--locked --profile "$PROFILE" --target "$target")
     rm -rf "$out"
     mkdir -p "$out"
 
-    packaging/release/cross-env.sh "$arch" cargo build "${options[@]}" "${crates[@]}" \
-        --features novacron-controlplane/jemalloc
+    ARCH=$arch packaging/release/build.sh
     for package in "${PACKAGES[@]%:*}"; do cp "$built/$package" "$out"; done
 
-    packaging/release/cross-env.sh "$arch" cargo rustc "${options[@]}" --package novacron-cli \
-        --bin novacron -- -C target-feature=+crt-static
-    cp "$built/novacron" "$out/novacron-static"
+    packaging/release/cross-env.sh "$arch" cargo rustc --locked --profile "$PROFILE" --target "$target" \
+        --package novacron-cli --bin novacron -- -C target-feature=+crt-static
+    cp "$cross_built/novacron" "$out/novacron-static"
 done
