@@ -17,7 +17,7 @@ pub const DESIRED_POOLS_BYTES_MAX: u64 = 128 << 10;
 pub const DISK_MOVES_PER_HOST_MAX: usize = 8;
 /// Maximum encoded size, in bytes, of one VM's desired state, not counting its spec and image
 /// metadata.
-pub const DESIRED_VM_OVERHEAD_BYTES: usize = 892;
+pub const DESIRED_VM_OVERHEAD_BYTES: usize = 944;
 /// Maximum number of security groups in a cluster.
 pub const SECURITY_GROUPS_MAX: usize = 10_000;
 /// Maximum number of security groups in a project.

@@ -219,6 +219,10 @@ pub struct DesiredVm {
     /// Initial content of the VM's disks; ignored once they exist.
     #[serde(default, skip_serializing_if = "is_default")]
     pub origin: DiskOrigin,
+    /// Whether a host has reported the VM with its disks. A missing disk is then lost, and must not
+    /// be created again, even by an agent that has lost its own records.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disks_created: bool,
     /// The backup that the disks come from, if `origin` is [`DiskOrigin::Backup`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<DesiredRestore>>,

@@ -123,7 +123,13 @@ impl VmFiles {
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
             self.dirs.require(pool)?;
         }
-        self.add_pools(vm.id, &pools).map_err(disk)
+        // A reinstalled host no longer knows which data disks it had, so it must assume all.
+        let has_lost_records = vm.disks_created && !self.of(vm.id).is_dir();
+        self.add_pools(vm.id, &pools).map_err(disk)?;
+        for data in vm.spec.disks.iter().filter(|_| has_lost_records) {
+            self.record_data_disk(vm.id, data).map_err(disk)?;
+        }
+        Ok(())
     }
 
     /// Returns this host's detached volumes.

@@ -72,6 +72,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        disks_created: false,
         epoch: 0,
         disk_move: None,
         restore: None,

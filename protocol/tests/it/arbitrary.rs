@@ -400,6 +400,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             domain_name: None,
             dedicated: None,
             preempted: false,
+            disks_created: false,
             epoch: 0,
             disk_move: None,
             restore: None,

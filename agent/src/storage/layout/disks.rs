@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use novacron_protocol::vm::{DataDisk, DesiredVm};
 use novacron_protocol::{Name, VmId};
 
-use super::{DISK, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
+use super::{DISK, ROOT, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
 use crate::disk::{DiskCopy, StorageError, StorageResult};
 use crate::storage::backend::{CachedImage, PoolDisk, PoolKey};
 use crate::storage::images::ImageStore;
@@ -106,8 +106,8 @@ impl VmFiles {
         if exists {
             return vm.spec.disk.map_or(Ok(()), |size| root.backend.grow(&root.key, size));
         }
-        if vm.spec.replicate.is_some() && self.was_resident(vm.id) {
-            return Err(lost_disk(&root));
+        if !is_incoming(vm) && (vm.disks_created || self.was_resident(vm.id)) {
+            return Err(lost_disk(vm, &root));
         }
         root.backend.create(&root.key, Some(base), vm.spec.disk.unwrap_or(base.0.virtual_size))
     }
@@ -162,17 +162,15 @@ impl VmFiles {
         Ok(())
     }
 
-    /// Fails if a replicated VM once had the disk `missing` on this host.
+    /// Fails if the VM once had the disk `missing` on this host.
     fn check_not_lost(
         &self,
         vm: &DesiredVm,
         data: &DataDisk,
         missing: &PoolDisk,
     ) -> StorageResult<()> {
-        let is_lost = vm.spec.replicate.is_some()
-            && !is_incoming(vm)
-            && self.had_data_disk(vm.id, data).map_err(disk)?;
-        if is_lost { Err(lost_disk(missing)) } else { Ok(()) }
+        let is_lost = !is_incoming(vm) && self.had_data_disk(vm.id, data).map_err(disk)?;
+        if is_lost { Err(lost_disk(vm, missing)) } else { Ok(()) }
     }
 
     /// Ensures that a data disk exists, by attaching its volume or creating it empty.
@@ -304,10 +302,14 @@ pub(super) fn is_link(stored: &PoolDisk) -> bool {
     stored.location().file().is_some_and(Path::is_symlink)
 }
 
-fn lost_disk(missing: &PoolDisk) -> StorageError {
+/// Explains the ways to recover a disk. An empty one in its place would overwrite the replica, and
+/// displace the backups.
+fn lost_disk(vm: &DesiredVm, missing: &PoolDisk) -> StorageError {
+    let name = missing.name.as_ref().map_or(ROOT, Name::as_str);
+    let replica = vm.spec.replicate.map_or("", |_| "start the VM from its replica, ");
     StorageError::Refused(format!(
-        "disk {} is missing, and a new one would overwrite its replica; restore the file, or \
-         remove `replicate` from the spec to discard the replica",
+        "disk {name} is missing from {}; put it back, {replica}or restore a backup (see \"A disk \
+         is missing\" in the runbook)",
         missing.location()
     ))
 }

@@ -91,8 +91,8 @@ impl VmFiles {
 
     /// Whether `disk` has existed on this host since it was added to the VM's spec.
     pub(super) fn had_data_disk(&self, vm: VmId, disk: &DataDisk) -> io::Result<bool> {
-        let (recorded, line) = (read_or_empty(&self.of(vm).join(DATA_DISKS))?, disk_line(disk));
-        Ok(recorded.split_inclusive('\n').any(|it| it == line))
+        let recorded = read_or_empty(&self.of(vm).join(DATA_DISKS))?;
+        Ok(recorded.lines().any(|line| names_disk(line, disk)))
     }
 
     /// Records that `disk` exists, so that its loss is not mistaken for a request for a new disk.
@@ -109,7 +109,7 @@ impl VmFiles {
     pub(super) fn forget_detached_disks(&self, vm: &DesiredVm) -> io::Result<()> {
         let path = self.of(vm.id).join(DATA_DISKS);
         let recorded = read_or_empty(&path)?;
-        let is_in_spec = |line: &&str| vm.spec.disks.iter().any(|disk| disk_line(disk) == *line);
+        let is_in_spec = |line: &&str| vm.spec.disks.iter().any(|disk| names_disk(line, disk));
         let text: String = recorded.split_inclusive('\n').filter(is_in_spec).collect();
         if text == recorded {
             return Ok(());
@@ -239,6 +239,11 @@ impl VmFiles {
 
 fn disk_line(disk: &DataDisk) -> String {
     format!("{}/{}\n", disk.pool.as_ref().map_or("", Name::as_str), disk.name)
+}
+
+/// Whether a [`disk_line`] stands for `disk`, which may have moved to another pool since.
+fn names_disk(line: &str, disk: &DataDisk) -> bool {
+    line.trim_end().split_once('/').is_some_and(|(_, name)| name == disk.name.as_str())
 }
 
 fn read_or_empty(path: &Path) -> io::Result<String> {

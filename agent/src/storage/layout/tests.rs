@@ -262,7 +262,7 @@ fn disk_of_a_vm_that_ran_here_is_not_partial() {
 }
 
 #[test]
-fn lost_root_disk_is_not_recreated_while_it_has_a_replica() {
+fn lost_root_disk_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
     vm.spec.replicate = Some("5m".parse().unwrap());
@@ -274,16 +274,28 @@ fn lost_root_disk_is_not_recreated_while_it_has_a_replica() {
     fs::write(vms.of(vm.id).join("definition"), "").unwrap();
     make(&vm).unwrap();
     fs::remove_file(vms.of(vm.id).join(DISK)).unwrap();
-    assert!(make(&vm).unwrap_err().to_string().contains("would overwrite its replica"));
+    assert!(make(&vm).unwrap_err().to_string().contains("start the VM from its replica"));
     vm.spec.replicate = None;
-    make(&vm).unwrap();
+    assert!(make(&vm).unwrap_err().to_string().contains("disk root is missing"));
+}
+
+#[test]
+fn reinstalled_host_does_not_recreate_data_disks() {
+    let dir = tempfile::tempdir().unwrap();
+    let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
+    vm.spec
+        .disks
+        .push(DataDisk::new("data".parse().unwrap(), novacron_protocol::ByteCount::mib(1)));
+    vm.disks_created = true;
+    for _ in 0..2 {
+        assert!(vms.make_new_disks(&vm).unwrap_err().to_string().contains("disk data is missing"));
+    }
 }
 
 #[test]
 fn lost_data_disk_is_not_recreated_until_it_was_detached() {
     let dir = tempfile::tempdir().unwrap();
     let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
-    vm.spec.replicate = Some("5m".parse().unwrap());
     let data = DataDisk::new("data".parse().unwrap(), novacron_protocol::ByteCount::mib(1));
     let path = vms.of(vm.id).join(data_disk_file(&data.name));
     vm.spec.disks.push(data);
@@ -291,7 +303,7 @@ fn lost_data_disk_is_not_recreated_until_it_was_detached() {
     fs::remove_file(&path).unwrap();
     vms.release_detached(&vm).unwrap();
     for made in [vms.make_new_disks(&vm), vms.make_on(&vm, None)] {
-        assert!(made.unwrap_err().to_string().contains("would overwrite its replica"));
+        assert!(made.unwrap_err().to_string().contains("disk data is missing"));
     }
     vms.release_detached(&desired_vm(1)).unwrap();
     vms.make_new_disks(&vm).unwrap();

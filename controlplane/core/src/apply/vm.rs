@@ -282,6 +282,7 @@ impl Transaction<'_> {
         let peer_revision = hosts.next().map(|peer| self.touch_host(peer));
         self.update_vm(id, |status| {
             status.revision = revision;
+            status.record_created_disks();
             if let Some((migration, revision)) = status.migration.as_mut().zip(peer_revision) {
                 migration.revision = revision;
             }

@@ -249,6 +249,9 @@ pub struct StoredVmStatus {
     /// clone) or from a disk replica (a failover). Once the disks exist, this field returns to its
     /// default, `Image`.
     pub origin: DiskOrigin,
+    /// See [`DesiredVm::disks_created`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub disks_created: bool,
     /// The restore in progress. It is set exactly if `origin` is `Backup`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<DesiredRestore>>,
@@ -291,6 +294,17 @@ impl StoredVmStatus {
             || self.former_hosts.contains(&host)
     }
 
+    /// Updates `disks_created` from the latest report. This changes the desired state, so it waits
+    /// for an occasion on which the host gets a new generation anyway.
+    pub(crate) fn record_created_disks(&mut self) {
+        use VmState::{Paused, Running, Stopped, Stopping};
+        // An agent defines a domain only after it has created the disks.
+        self.disks_created |= self.seen.as_ref().is_some_and(|seen| {
+            matches!(seen.state, Stopped | Running | Paused | Stopping)
+                || seen.defined > Generation(0)
+        });
+    }
+
     pub(crate) fn add_former_host(&mut self, host: HostId) {
         self.former_hosts.retain(|former| *former != host);
         self.former_hosts.push(host);
@@ -331,6 +345,7 @@ impl Default for StoredVmStatus {
             disk_move: None,
             epoch: 0,
             origin: DiskOrigin::Image,
+            disks_created: false,
             restore: None,
             keeps_disks: false,
             is_stale_copy: false,
@@ -658,6 +673,7 @@ impl Vm {
                 .clone()
                 .map(|kind| OneShotAction { number: self.status.actions, kind }),
             origin: self.status.origin,
+            disks_created: self.status.disks_created,
             restore: self.status.restore.clone(),
             ports: self.status.ports.clone(),
             cluster_move: None,

@@ -228,6 +228,7 @@ pub(super) fn desired_set() -> DesiredSet {
         domain_name: None,
         dedicated: None,
         preempted: false,
+        disks_created: false,
         epoch: 0,
         disk_move: None,
         restore: None,

@@ -14,6 +14,7 @@ use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostSpec};
 use crate::resources::member::{Member, MemberRole, MemberSpec};
 use crate::resources::token::TokenSpec;
+use crate::resources::vm::{StoredVmStatus, Vm};
 use crate::state::State;
 use crate::store::Manifest;
 
@@ -176,6 +177,13 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| status.key = Some(join.key));
+        // A reinstalled host must learn that its VMs are not new, or it would give them empty disks.
+        for vm in Vec::from_iter(self.vms_on(id).map(|vm| vm.meta.id)) {
+            self.update_vm(vm, StoredVmStatus::record_created_disks);
+            for host in self.vm(vm).map(Vm::hosts).into_iter().flatten() {
+                self.touch_host(host);
+            }
+        }
         // The entry stays until the host is removed, because expired certificates can re-enrol.
         self.rejoined.insert(id, clock);
         self.pki.absent.remove(&id);

@@ -128,6 +128,7 @@ impl Transaction<'_> {
         vm.status.host = None;
         vm.status.add_former_host(from);
         vm.status.seen = None;
+        vm.status.disks_created = false;
         vm.status.detached.clear();
         vm.status.held_memory = ByteCount::ZERO;
         if vm.status.replicas.complete().is_some() {
@@ -203,6 +204,7 @@ impl Transaction<'_> {
         // copy by hand, the agent must stop that copy, so that the VM does not run twice.
         leftover.spec.on_drift = OnDrift::Reconcile;
         leftover.disk_move = None;
+        leftover.disks_created = false;
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);
         }

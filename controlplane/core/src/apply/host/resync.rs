@@ -269,6 +269,7 @@ impl Transaction<'_> {
             cluster_move: self.move_of(held),
             claim: held.claim,
             origin: held.origin,
+            disks_created: held.disks_created,
             restore: held.restore.clone(),
             ports: held.ports.clone(),
             is_stale_copy: held.target == TargetState::Absent

@@ -86,7 +86,7 @@ impl Transaction<'_> {
     }
 
     /// Keeps a VM's disk replica as volumes if it may be the only copy of the VM's data, because
-    /// the VM's host is unreachable. Call this before dropping the VM's replicas.
+    /// the VM has failed or its host is unreachable. Call this before dropping the VM's replicas.
     pub(crate) fn retain_last_replica(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let host = vm.status.replicas.complete().map(|replica| replica.host);
@@ -147,7 +147,9 @@ impl Transaction<'_> {
     /// Whether `replica_host` may have the only surviving copy of the disks of `vm`.
     pub(crate) fn is_only_in_replica(&self, vm: &Vm, replica_host: HostId) -> bool {
         let is_reachable = vm.status.host.is_some_and(|host| self.is_connected(host));
-        !is_reachable && vm.status.replicas.complete().is_some_and(|it| it.host == replica_host)
+        // A VM fails if its host has lost the disks.
+        (!is_reachable || vm.has_failed())
+            && vm.status.replicas.complete().is_some_and(|it| it.host == replica_host)
     }
 
     /// Drops all disk replicas stored on a host that is being removed.
