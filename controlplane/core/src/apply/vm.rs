@@ -141,6 +141,10 @@ impl Transaction<'_> {
         if matches!(action, VmAction::TakeSnapshot(_)) && !vm.has_disks() {
             return Err(conflict!("cannot snapshot {vm}: it has no disk"));
         }
+        if matches!(action, VmAction::Revert(_)) {
+            self.check_no_backup_running(vm)?;
+            self.check_not_cloned(vm)?;
+        }
         self.check_preemption(vm, action)?;
         let (name, intent) = (vm.meta.name.clone(), ActionIntent::of(action, vm));
         self.begin_operation(operation, intent.kind, OperationSubject::Vm(id))?;

@@ -94,6 +94,18 @@ impl State {
         Some(restore)
     }
 
+    /// Fails while a backup of `vm` is running. Its host may not have read the disks yet, so the
+    /// backup would hold the data of a later restore or revert instead of the data that those replace.
+    pub(crate) fn check_no_backup_running(&self, vm: &Vm) -> Result<(), Rejection> {
+        match self.backups_of(vm.meta.id).find(|backup| backup.status.job.is_some()) {
+            Some(backup) => Err(conflict!(
+                "cannot replace the data of {vm}: {backup} is still running; wait for it or cancel \
+                 its operation"
+            )),
+            None => Ok(()),
+        }
+    }
+
     fn source_of(&self, restore: &DesiredRestore) -> Option<&Backup> {
         self.backup_at(restore.repository, restore.manifest)
     }
@@ -167,6 +179,7 @@ impl Transaction<'_> {
     fn check_replaceable(&self, vm: &Vm, disks: &[Name]) -> Result<RestorePurpose, Rejection> {
         self.check_not_migrating(vm)?;
         self.check_not_cloned(vm)?;
+        self.check_no_backup_running(vm)?;
         let seen = vm.status.seen.as_ref();
         let (purpose, is_off) = if vm.depends_on_backup() && disks.is_empty() {
             // Another backup is the remedy for a restore that cannot complete.
