@@ -2,6 +2,7 @@
 
 pub mod link;
 mod location;
+pub(crate) mod mirror_target;
 pub(crate) mod nbd;
 pub mod qemu_img;
 pub mod rbd;

@@ -26,7 +26,7 @@ use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::{CallError, CallResult, guest_agent, ownership};
-use crate::disk::{DiskCopy, DiskLocation};
+use crate::disk::{DiskCopy, DiskLocation, mirror_target};
 use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::XmlWriter;
@@ -119,11 +119,7 @@ impl Connection {
             await_synced(&domain, &open, POLL)?;
             copy_pauses.while_paused(vm, &domain, || detach_mirrors(&domain, &open))
         };
-        let started = match QemuMonitor(&domain).version()?.misses_early_writes() {
-            true => begin_mirrors_paused(vm, &domain, &open, copy_pauses, should_abort),
-            false => begin_mirrors(&domain, &open),
-        };
-        let copied = started
+        let copied = start_copies(vm, &domain, &open, copy_pauses, should_abort)
             .and_then(|()| await_ready(&domain, &open, should_abort))
             .and_then(|()| guest_agent::with_frozen_file_systems(&domain, finish));
         if copied.is_err() {
@@ -133,6 +129,25 @@ impl Connection {
             end_mirrors(&domain, &domain.xml_desc(0)?)?;
         }
         copied.map(|()| closed)
+    }
+}
+
+/// Starts a mirror job for each copy, with the precautions that QEMU needs to miss no data.
+fn start_copies(
+    vm: VmId,
+    domain: &Domain,
+    copies: &[DiskCopy],
+    copy_pauses: &CopyPauses,
+    should_abort: &dyn Fn() -> bool,
+) -> CallResult<()> {
+    for DiskCopy { to, base, .. } in copies {
+        let Some((image, _)) = base else { continue };
+        mirror_target::prepare(to, image.virtual_size.0)
+            .map_err(|error| CallError::Refused(format!("cannot prepare {to}: {error}")))?;
+    }
+    match QemuMonitor(domain).version()?.misses_early_writes() {
+        true => begin_mirrors_paused(vm, domain, copies, copy_pauses, should_abort),
+        false => begin_mirrors(domain, copies),
     }
 }
 

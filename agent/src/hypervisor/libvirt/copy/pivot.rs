@@ -12,8 +12,8 @@ use virt::sys;
 
 use super::{
     CallError, CallResult, Connection, CopyPauses, POLL, QemuMonitor, abort_job, await_ready,
-    await_synced, begin_mirrors, begin_mirrors_paused, check_not_cancelled, disk_at, disks,
-    end_mirrors, source, target_of,
+    await_synced, check_not_cancelled, disk_at, disks, end_mirrors, source, start_copies,
+    target_of,
 };
 use crate::disk::{DiskCopy, DiskLocation, StorageResult};
 
@@ -45,10 +45,7 @@ impl Connection {
     ) -> CallResult<()> {
         let (domain, copies) = (self.domain(vm)?, slice::from_ref(copy));
         QemuMonitor(&domain).activate_disks()?;
-        match QemuMonitor(&domain).version()?.misses_early_writes() {
-            true => begin_mirrors_paused(vm, &domain, copies, pauses, should_abort)?,
-            false => begin_mirrors(&domain, copies)?,
-        }
+        start_copies(vm, &domain, copies, pauses, should_abort)?;
         await_ready(&domain, copies, should_abort)?;
         self.record_writers(vm)?;
         await_synced(&domain, copies, POLL)?;
