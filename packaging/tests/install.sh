@@ -28,11 +28,10 @@ done
 
 sed -i "s|^#hypervisor = .*|hypervisor = \"$1\"|" /etc/novacron/agent.toml
 if [ "$1" = qemu:///system ]; then
-    step "the host check finds a pool that QEMU and the service cannot use"
+    step "the host check finds a pool that QEMU cannot use"
     mkdir -m 700 /srv/private
     if novacron-agent check --pool /srv/private >/tmp/check; then die "the check passed"; fi
     must grep '^FAIL  storage .*/srv/private.*Permission denied' /tmp/check
-    must grep '^warn  systemd .*/srv/private' /tmp/check
     must rmdir /srv/private
 fi
 

@@ -5,6 +5,7 @@
 
 use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, UdpSocket};
+use std::num::NonZeroU32;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,6 +15,7 @@ use std::{fmt, io};
 use novacron_protocol::VmId;
 use novacron_protocol::host::{HostPlatform, SecureBootKeys};
 use novacron_protocol::vm::LocalName;
+use rustix::fs::Access;
 use tempfile::TempDir;
 use uuid::Uuid;
 
@@ -202,29 +204,18 @@ fn apparmor() -> Option<HostFinding> {
     Some(HostFinding::recommend("AppArmor", result, "run `dpkg-reconfigure novacron-agent`"))
 }
 
-/// Checks that the agent's systemd unit may write to `dirs`. Returns `None` if there is no
-/// sandboxed unit.
+/// Checks that the running agent may write to `dirs`, by looking through its sandbox. Returns `None`
+/// if systemd runs no agent.
 fn sandbox(dirs: &[PathBuf]) -> Option<HostFinding> {
-    let property = |name: &str| {
-        output(Command::new("systemctl").args(["show", "novacron-agent", "--value", "-p", name]))
-            .ok()
-    };
-    if property("ProtectSystem")? != "strict" {
-        return None;
-    }
-    let allowed =
-        format!("/var/lib/{} {}", property("StateDirectory")?, property("ReadWritePaths")?);
-    let result = match dirs.iter().find(|dir| !is_within(dir, &allowed)) {
-        None => Ok("the service may write to all storage directories"),
-        Some(dir) => Err(format!("the service may not write to {}", dir.display())),
-    };
-    let hint = "add it to ReadWritePaths= with `systemctl edit novacron-agent`";
-    Some(HostFinding::recommend("systemd", result, hint))
-}
-
-/// Whether `dir` is in one of `paths`, a list in the syntax of systemd's `ReadWritePaths=`.
-fn is_within(dir: &Path, paths: &str) -> bool {
-    paths.split_whitespace().any(|path| dir.starts_with(path.trim_start_matches(['-', '+'])))
+    let query = ["show", "novacron-agent", "--value", "-pMainPID"];
+    let pid = output(Command::new("systemctl").args(query)).ok()?.parse::<NonZeroU32>().ok()?;
+    let result = dirs.iter().filter_map(|dir| dir.canonicalize().ok()).try_for_each(|dir| {
+        rustix::fs::access(format!("/proc/{pid}/root{}", dir.display()), Access::WRITE_OK)
+            .map_err(|error| format!("the service cannot write to {}: {error}", dir.display()))
+    });
+    let result = result.map(|()| "the service can write to all storage directories");
+    let hint = "avoid system directories such as /usr, /etc, /root, /run and /tmp";
+    Some(HostFinding::require("systemd", result, hint))
 }
 
 fn test_guest() -> DomainSpec {
@@ -282,18 +273,5 @@ impl fmt::Display for HostFinding {
             CheckStatus::Failed => "FAIL",
         };
         write!(formatter, "{status:<5} {:<9} {}", self.subject, self.detail)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn writable_paths_match_by_whole_components() {
-        let paths = "/srv/vms -/mnt/fast";
-        assert!(is_within(Path::new("/mnt/fast/pool"), paths));
-        assert!(!is_within(Path::new("/mnt/faster"), paths));
-        assert!(!is_within(Path::new("/srv"), paths));
     }
 }

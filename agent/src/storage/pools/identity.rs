@@ -173,8 +173,8 @@ fn write_token(backend: &dyn StorageBackend, token: ObjectId) -> Result<ObjectId
 fn require_writable(dir: &Path) -> Result<(), PoolFault> {
     match rustix::fs::access(dir, Access::WRITE_OK) {
         Err(Errno::ROFS) => Err(PoolFault::unavailable(format!(
-            "{} is read-only for the agent. Use a directory in /var/lib/novacron/pools, or add it \
-             to ReadWritePaths= of novacron-agent.service",
+            "{} is read-only for the agent. Mount it read-write, outside system directories such as /usr, \
+             /etc, /root and /run",
             dir.display()
         ))),
         result => result.map_err(|error| unusable(dir)(error.into())),
