@@ -98,6 +98,8 @@ pub struct VmReconciler {
     defining: Generation,
     has_snapshots: bool,
     shutoff_reason: ShutoffReason,
+    /// Whether the domain is paused only because its start has outlasted the start task's timeout.
+    is_starting_up: bool,
     /// Whether the agent is checking the domain's definition for edits made outside NovaCron. A VM
     /// task may change the definition too, so starting a task clears this flag. The check's result
     /// is then ignored.
@@ -166,6 +168,7 @@ impl VmReconciler {
             defining: Generation(0),
             has_snapshots: false,
             shutoff_reason: ShutoffReason::Unknown,
+            is_starting_up: false,
             is_checking_drift: false,
             drift_message: String::new(),
             forced_off: false,
@@ -358,8 +361,11 @@ impl VmReconciler {
             // QEMU is exiting. If the guest was running, treat it as running until the process is
             // gone.
             Some(DomainState::Terminating) if self.state == VmPhase::On => VmEvent::SeenOn,
-            Some(DomainState::Blocked | DomainState::Terminating) => VmEvent::SeenBlocked,
+            Some(DomainState::Blocked | DomainState::Starting | DomainState::Terminating) => {
+                VmEvent::SeenBlocked
+            }
         };
+        self.is_starting_up = seen == Some(DomainState::Starting);
         let was_up = self.state.is_up();
         let up_for = self.on_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let (before, was_at_rest) = (self.state, self.is_settled() || self.drift.is_pending());

@@ -94,6 +94,16 @@ fn startup_waits_for_a_desired_set_or_a_timeout() {
 }
 
 #[test]
+fn slow_start_is_not_reported_as_a_pause() {
+    let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
+    let mut host = HostReconciler::new(Duration::ZERO, journal);
+    actions(&mut host);
+    host.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::Starting)]);
+    assert_eq!(tasks(&mut host), []);
+    assert_eq!(host.report().unwrap().vms[0].state, VmState::Preparing);
+}
+
+#[test]
 fn vms_start_in_order_after_a_host_boot() {
     let boot = |database| {
         let mut vms = vec![desired_vm(1), desired_vm(2)];

@@ -23,6 +23,8 @@ impl DomainInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DomainState {
     Off,
+    /// The hypervisor is still setting the guest up.
+    Starting,
     On,
     /// Paused on request.
     Paused,

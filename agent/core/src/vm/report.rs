@@ -13,6 +13,9 @@ impl VmReconciler {
     pub fn observed(&self) -> ObservedVm {
         let (state, reason) = match &self.retry {
             Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
+            _ if self.state == VmPhase::Blocked && self.is_starting_up => {
+                (VmState::Preparing, "the hypervisor is starting the guest")
+            }
             Some(retry) => (self.reported_state, &*retry.reason),
             _ if self.goal() == VmGoal::Resume && self.state == VmPhase::Absent => {
                 (VmState::Failed, "the migrated domain no longer exists on the destination host")

@@ -123,6 +123,11 @@ impl StatsRecord {
     pub(super) fn domain(&self) -> DomainInfo {
         let state = match u32::try_from(self.state).unwrap_or(sys::VIR_DOMAIN_NOSTATE) {
             sys::VIR_DOMAIN_SHUTOFF | sys::VIR_DOMAIN_CRASHED => DomainState::Off,
+            sys::VIR_DOMAIN_PAUSED
+                if self.state_reason == u64::from(sys::VIR_DOMAIN_PAUSED_STARTING_UP) =>
+            {
+                DomainState::Starting
+            }
             sys::VIR_DOMAIN_PAUSED if self.is_held() => DomainState::Blocked,
             sys::VIR_DOMAIN_PAUSED | sys::VIR_DOMAIN_PMSUSPENDED => DomainState::Paused,
             sys::VIR_DOMAIN_SHUTDOWN => DomainState::Terminating,
