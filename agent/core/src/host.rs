@@ -362,6 +362,11 @@ impl HostReconciler {
         self.changed();
     }
 
+    /// Handles a change in the health of this host's networks. Failed starts are retried at once.
+    pub fn handle_networks_changed(&mut self) {
+        self.vms.values_mut().for_each(|entry| entry.reconciler.retry_start());
+    }
+
     pub fn handle_timeout(&mut self, now: Duration) {
         self.handle_now(now);
         let mut due = false;

@@ -475,6 +475,13 @@ impl VmReconciler {
         }
     }
 
+    /// Cancels the retry delay after a failed start.
+    pub(crate) fn retry_start(&mut self) {
+        if let Some(retry) = self.retry.as_mut().filter(|retry| retry.step == Some(VmStep::Start)) {
+            retry.until = None;
+        }
+    }
+
     /// Records that the VM's restart and action counters, as returned by [`Self::poll_progress`],
     /// are now in the journal.
     pub fn handle_progress_journaled(&mut self, counts: VmProgress) {

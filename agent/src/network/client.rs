@@ -114,14 +114,18 @@ impl NetworkClient {
             let mut state = NetworkReadiness::Pending;
             let settled = applied_rx.wait_for(|applied| {
                 state = readiness(&desired, applied.as_ref(), vm);
-                state != NetworkReadiness::Pending
+                // Waiting out a failure too lets the service recover from a restart.
+                state == NetworkReadiness::Ready
             });
             drop(timeout(limit, settled).await);
-            Err(HypervisorError::Busy(match state {
-                NetworkReadiness::Ready => return Ok(()),
-                NetworkReadiness::Pending => "the VM's networks are not set up yet".to_owned(),
-                NetworkReadiness::Failed(reason) => reason,
-            }))
+            match state {
+                NetworkReadiness::Ready => Ok(()),
+                NetworkReadiness::Pending => {
+                    Err(HypervisorError::Busy("the VM's networks are not set up yet".to_owned()))
+                }
+                // This needs an operator, so the request that waits for the VM must end.
+                NetworkReadiness::Failed(reason) => Err(HypervisorError::Refused(reason)),
+            }
         }
     }
 }

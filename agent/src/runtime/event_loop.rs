@@ -143,6 +143,7 @@ impl Agent {
     }
 
     fn update_networks(&mut self) {
+        self.core.handle_networks_changed();
         if let Some(inventory) = &mut self.inventory {
             inventory.managed_networks = self.executor.network.report(self.config.bridge.is_some());
         }
