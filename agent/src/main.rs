@@ -45,7 +45,7 @@ enum Command {
         /// Authenticate with this join token from `novacron token create --role host`
         token: String,
     },
-    /// Run the agent until SIGTERM; VMs keep running after it exits
+    /// Run the agent until SIGTERM; VMs keep running unless the host is shutting down
     Run {
         #[command(flatten)]
         config: ConfigFile,

@@ -52,7 +52,8 @@ pub use platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
 pub use policy::{
-    HaPolicy, OnDisconnect, OnDisconnectError, OnDrift, RecoveryPointObjective, StopTimeout,
+    HaPolicy, OnDisconnect, OnDisconnectError, OnDrift, OnHostShutdown, RecoveryPointObjective,
+    StopTimeout,
 };
 pub use signed::SignedDesiredSet;
 pub use spec::{ChangeEffect, SpecError, VmSpec};

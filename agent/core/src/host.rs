@@ -31,9 +31,11 @@ use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmT
 
 mod poll;
 mod scheduled;
+mod shutdown;
 mod start_order;
 
 use poll::HypervisorPoller;
+use shutdown::HostShutdown;
 use start_order::StartSequence;
 
 /// I/O that the [`HostReconciler`] requests from its caller.
@@ -73,6 +75,7 @@ pub struct HostReconciler {
     writing: Option<JournalUpdate>,
     poller: HypervisorPoller,
     start_sequence: StartSequence,
+    shutdown: Option<HostShutdown>,
     lease: HostLease,
     /// Earliest time at which a VM must stop unless the lease is renewed.
     lease_ends: Option<Duration>,
@@ -123,6 +126,7 @@ impl HostReconciler {
             writing: None,
             poller: HypervisorPoller::new(now),
             start_sequence: StartSequence::new(&journal.desired),
+            shutdown: None,
             lease: HostLease::new(now),
             lease_ends: None,
             hold_until: None,
@@ -606,7 +610,10 @@ impl HostReconciler {
                 }
                 None => {
                     let last_task_poll = self.poller.newest();
-                    let reconciler = VmReconciler::new(vm, counts, outcome);
+                    let mut reconciler = VmReconciler::new(vm, counts, outcome);
+                    if self.shutdown.is_some() {
+                        reconciler.handle_host_shutdown();
+                    }
                     let entry = ManagedVm {
                         last_task_poll,
                         protected_since: None,
@@ -667,8 +674,8 @@ impl HostReconciler {
                 return Some(HostAction::Abandon { vm: *vm });
             }
             // While reconciliation is suspended, skip all VMs except those that must be stopped
-            // because the control plane has been unreachable for too long.
-            if self.hold_until.is_some() && !entry.reconciler.is_held() {
+            // because the control plane has been unreachable for too long, or the host shuts down.
+            if self.hold_until.is_some() && !entry.reconciler.is_held() && self.shutdown.is_none() {
                 continue;
             }
             if entry.reconciler.state().is_halted() && self.start_sequence.must_wait(*vm, turn) {

@@ -21,6 +21,7 @@ mod addresses;
 mod domain;
 mod drift;
 mod handover;
+mod host_shutdown;
 mod report;
 mod retry;
 mod scheduled;
@@ -46,6 +47,7 @@ pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
 pub use handover::DestinationReadiness;
 use handover::Handover;
+use host_shutdown::HostShutdownStep;
 use retry::{
     CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF, truncate_reason,
 };
@@ -63,6 +65,8 @@ pub struct VmReconciler {
     /// Set while the VM must stay stopped because the control plane is unreachable. The value says
     /// how to stop the VM.
     hold: Option<StopMode>,
+    /// Set once the host has begun to shut down.
+    host_shutdown: Option<HostShutdownStep>,
     state: VmPhase,
     /// The VM state to report to the control plane. It keeps its last value while the actual state
     /// is unknown.
@@ -77,8 +81,9 @@ pub struct VmReconciler {
     /// recorded it as started, so that an agent crash cannot repeat it.
     action: Option<OneShotAction>,
     action_failure: String,
-    /// Whether the action in flight comes from a schedule, which reports the result itself.
-    is_action_scheduled: bool,
+    /// Whether the action in flight comes from this host, such as from a schedule, so that the
+    /// control plane expects no result.
+    is_action_local: bool,
     scheduled_restart: Option<StopMode>,
     retry: Option<RetryState>,
     attempts: u32,
@@ -123,6 +128,8 @@ const UNREACHABLE: &str = "the hypervisor did not respond";
 /// Status message for a VM that is kept stopped because the control plane has been unreachable for
 /// too long.
 const DISCONNECTED: &str = "stopped because the host cannot reach the control plane";
+/// Status message for a VM that stops or cannot start because of its host.
+const HOST_SHUTDOWN: &str = "the host is shutting down";
 /// Error message for a one-time action, such as a snapshot, that was interrupted before its result
 /// was known.
 const INTERRUPTED: &str = "interrupted: the action may or may not have completed";
@@ -146,13 +153,14 @@ impl VmReconciler {
             desired,
             unlisted: false,
             hold: None,
+            host_shutdown: None,
             state: VmPhase::Unknown,
             reported_state: VmState::Preparing,
             journaled,
             counts,
             submitted: journaled,
             action: None,
-            is_action_scheduled: false,
+            is_action_local: false,
             scheduled_restart: None,
             action_failure: if was_interrupted { INTERRUPTED.to_owned() } else { String::new() },
             retry: None,
@@ -232,6 +240,9 @@ impl VmReconciler {
     pub fn handle_prepare_migration(&mut self, from: HostId, attempt: u32) -> DestinationReadiness {
         if self.unlisted || *self.role() != (MigrationRole::Destination { attempt, from }) {
             return DestinationReadiness::Unexpected;
+        }
+        if self.host_shutdown.is_some() {
+            return DestinationReadiness::Failed(HOST_SHUTDOWN.to_owned());
         }
         if self.hold.is_some() {
             // This host has lost contact with the control plane and is not allowed to run the VM.
@@ -373,7 +384,11 @@ impl VmReconciler {
         if was_up && self.state.is_halted() {
             self.forced_off = false;
         }
-        if self.state != before && was_at_rest && self.hold.is_none() {
+        if self.state != before
+            && was_at_rest
+            && self.hold.is_none()
+            && self.host_shutdown.is_none()
+        {
             self.drift.handle_change(now, &self.desired, self.state, self.shutoff_reason);
         }
         if was_up
@@ -412,7 +427,7 @@ impl VmReconciler {
             self.drift_message.clear();
         }
         match outcome {
-            TaskOutcome::Done | TaskOutcome::Reverted(_) => {
+            TaskOutcome::Done | TaskOutcome::Skipped | TaskOutcome::Reverted(_) => {
                 if self.retry.as_ref().is_some_and(|retry| retry.step == step) {
                     self.retry = None;
                 }
@@ -548,13 +563,16 @@ impl VmReconciler {
             };
             return Some(VmTask::Action(action.kind, Arc::clone(&self.desired)));
         }
+        if let Some(save) = self.begin_save() {
+            return Some(save);
+        }
         let repeats_shutdown = self.state == VmPhase::Stopping
             && self.shutdown.as_mut().is_some_and(ShutdownTimer::poll_repeat);
         let (next, step) = match VmPhase::On.towards(self.goal()) {
             request @ (_, Some(VmStep::Shutdown)) if repeats_shutdown => request,
             _ => self.state.towards(self.goal()),
         };
-        if step.is_some_and(|step| self.storage_forbids(step)) {
+        if step.is_some_and(|step| self.storage_forbids(step) || self.host_shutdown_forbids(step)) {
             return None;
         }
         if matches!(step, Some(VmStep::Shutdown | VmStep::Destroy)) {
@@ -631,7 +649,8 @@ impl VmReconciler {
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
         // One-time actions must wait while the VM is kept stopped because the control plane is
         // unreachable. Reverting to a live snapshot, for example, would start the guest.
-        (is_new && at_rest && self.hold.is_none() && self.owns_disks()).then(|| action.clone())
+        let may_run = self.hold.is_none() && self.host_shutdown.is_none();
+        (is_new && at_rest && may_run && self.owns_disks()).then(|| action.clone())
     }
 
     /// Returns whether the domain is known to exist and no task is in flight.
@@ -647,7 +666,7 @@ impl VmReconciler {
 
     fn handle_action_ended(&mut self, outcome: TaskOutcome) {
         self.state = VmPhase::Unknown;
-        if std::mem::take(&mut self.is_action_scheduled) {
+        if std::mem::take(&mut self.is_action_local) {
             return;
         }
         self.counts.actions_finished = self.counts.actions_started;
@@ -657,7 +676,7 @@ impl VmReconciler {
             _ => {}
         }
         self.action_failure = match outcome {
-            TaskOutcome::Done | TaskOutcome::Reverted(_) => String::new(),
+            TaskOutcome::Done | TaskOutcome::Skipped | TaskOutcome::Reverted(_) => String::new(),
             TaskOutcome::Rejected(reason) | TaskOutcome::Unavailable(reason) => {
                 truncate_reason(reason)
             }
@@ -671,6 +690,11 @@ impl VmReconciler {
     }
 
     fn goal(&self) -> VmGoal {
+        self.host_shutdown_goal(self.requested_goal())
+    }
+
+    /// Returns the goal that applies while the host stays up.
+    fn requested_goal(&self) -> VmGoal {
         let mode = match (self.desired.stop_mode, self.hold) {
             (StopMode::Force, _) | (_, Some(StopMode::Force)) => StopMode::Force,
             // All graceful stop modes lead to the same reconciliation steps, whatever their
@@ -712,7 +736,10 @@ impl VmReconciler {
         // Choose the stop mode, which sets the shutdown grace period. `self.hold` applies if the VM
         // is stopping because the control plane is unreachable. `desired.stop_mode` applies if the
         // user requested the stop.
-        let requested = self.scheduled_restart.unwrap_or(self.desired.stop_mode);
+        let requested = match self.stops_with_host() {
+            true => StopMode::Graceful,
+            false => self.scheduled_restart.unwrap_or(self.desired.stop_mode),
+        };
         let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(requested);
         let grace = mode.grace(self.desired.spec.stop_timeout).into();
         self.shutdown = match next {

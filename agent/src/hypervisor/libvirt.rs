@@ -351,6 +351,24 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.pause(vm))
     }
 
+    fn save(&self, vm: VmId) -> HypervisorResult<()> {
+        // libvirtd serves only five calls per connection at once, and a save can take minutes.
+        let connection = self.open(Arc::new(|_| {}))?;
+        let saved = connection.domain(vm).and_then(|domain| Ok(domain.managed_save(0)?));
+        saved.map_err(|error| error.classify(&connection))
+    }
+
+    fn is_saved(&self, vm: VmId) -> HypervisorResult<bool> {
+        match self.call(|connection| Ok(connection.domain(vm)?.has_managed_save(0)?)) {
+            Err(HypervisorError::NotFound) => Ok(false),
+            other => other,
+        }
+    }
+
+    fn discard_saved(&self, vm: VmId) -> HypervisorResult<()> {
+        self.call(|connection| Ok(connection.domain(vm)?.managed_save_remove(0)?))
+    }
+
     fn resume(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| {
             connection.complete_start(vm)?;

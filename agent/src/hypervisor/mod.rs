@@ -91,6 +91,21 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Pauses a guest's vCPUs, keeping its memory.
     fn pause(&self, vm: VmId) -> HypervisorResult<()>;
 
+    /// Writes a guest's memory to disk and stops it. [`Self::start`] continues from there.
+    fn save(&self, _vm: VmId) -> HypervisorResult<()> {
+        Err(unsupported("saving a guest"))
+    }
+
+    /// Whether the domain exists and has saved memory.
+    fn is_saved(&self, _vm: VmId) -> HypervisorResult<bool> {
+        Ok(false)
+    }
+
+    /// Deletes the saved memory, so that the guest boots at its next start.
+    fn discard_saved(&self, _vm: VmId) -> HypervisorResult<()> {
+        Err(unsupported("saving a guest"))
+    }
+
     /// Resumes a guest. Succeeds if it is already running.
     fn resume(&self, vm: VmId) -> HypervisorResult<()>;
 

@@ -303,6 +303,9 @@ impl Replicator {
 }
 
 impl ReplicationJob {
+    /// The `request` for the last copy before this host shuts down.
+    pub(crate) const AT_SHUTDOWN: u64 = u64::MAX;
+
     fn interval(&self) -> Option<Duration> {
         self.vm.spec.replicate.map(|interval| interval.0.into())
     }

@@ -117,6 +117,11 @@ impl HypervisorCalls {
         self.submit(&self.workers, vm, |hypervisor| Ok(outcome(task(hypervisor))));
     }
 
+    /// Like [`Self::task`], for a task that can succeed in several ways.
+    pub(super) fn task_with_outcome(&self, vm: VmId, task: impl DriverCall<TaskOutcome>) {
+        self.submit(&self.workers, vm, task);
+    }
+
     /// Runs a slow VM task, such as a device unplug or memory snapshot, on separate workers with a
     /// longer timeout.
     pub(super) fn long_task(&self, vm: VmId, task: impl DriverCall<()>) {

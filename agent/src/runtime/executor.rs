@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::calls::HypervisorCalls;
 use super::drift_check::{self, LiveState};
 use super::journal_writer::JournalWriter;
-use super::snapshots;
+use super::{saved_guest, snapshots};
 use crate::backup::restore::Restorer;
 use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
@@ -123,7 +123,10 @@ impl Executor {
             VmTask::Define(desired) => {
                 let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
                 let has_files = self.needs_images;
-                self.calls.task(vm, move |hypervisor| {
+                self.calls.task_with_outcome(vm, move |hypervisor| {
+                    if saved_guest::validate(&vms, hypervisor, &desired)? {
+                        return Ok(TaskOutcome::Skipped);
+                    }
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
                         // Disks may have been added to or removed from the spec since the VM's
@@ -135,7 +138,7 @@ impl Executor {
                     if has_files {
                         drift_check::record(&vms, hypervisor, vm, LiveState::Settled);
                     }
-                    Ok(())
+                    Ok(TaskOutcome::Done)
                 });
             }
             VmTask::Start => {
@@ -146,11 +149,19 @@ impl Executor {
                     copier.vms.clear_departed(vm).map_err(|error| {
                         HypervisorError::Refused(format!("cannot update the VM's files: {error}"))
                     })?;
-                    hypervisor.start(vm).map_err(retry_if_locked)
+                    let started = hypervisor.start(vm).map_err(retry_if_locked);
+                    saved_guest::after_start(&copier.vms, hypervisor, vm, started)
                 });
             }
             VmTask::Shutdown => self.calls.task(vm, move |hypervisor| hypervisor.shutdown(vm)),
             VmTask::Pause => self.calls.task(vm, move |hypervisor| hypervisor.pause(vm)),
+            VmTask::Save(revision) => {
+                let copier = self.copier.clone();
+                self.calls.long_task(vm, move |hypervisor| {
+                    let _hold = copier.hold(vm);
+                    saved_guest::save(&copier.vms, hypervisor, vm, revision)
+                });
+            }
             VmTask::Action(action, desired) => self.run(&desired, action),
             VmTask::Destroy => self.calls.task(vm, move |hypervisor| hypervisor.destroy(vm)),
             VmTask::Migrate(desired) => self.migrate(desired),

@@ -8,7 +8,7 @@ use novacron_protocol::VmId;
 use novacron_protocol::api::local::{LocalRequest, LocalResponse};
 use novacron_protocol::host::HostNetworks;
 use novacron_protocol::vm::OneShotKind;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::hypervisor::{HostInfo, HypervisorEvent, HypervisorResult};
 use crate::journal::JournalError;
@@ -59,4 +59,15 @@ impl fmt::Debug for ReconcilerCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ReconcilerCall")
     }
+}
+
+/// Has the event loop run `call`. Returns `None` if the loop has ended.
+pub(super) async fn with_reconciler<T: Send + 'static>(
+    inputs_tx: &mpsc::Sender<LoopInput>,
+    call: impl FnOnce(&mut HostReconciler) -> T + Send + 'static,
+) -> Option<T> {
+    let (result_tx, result_rx) = oneshot::channel();
+    let call = ReconcilerCall(Box::new(move |core| drop(result_tx.send(call(core)))));
+    inputs_tx.send(LoopInput::Reconciler(call)).await.ok()?;
+    result_rx.await.ok()
 }

@@ -17,7 +17,9 @@ mod journal_writer;
 mod lease;
 mod replica_tracker;
 mod reporter;
+mod saved_guest;
 mod schedules;
+mod shutdown;
 mod snapshots;
 mod traces;
 
@@ -70,6 +72,7 @@ use lease::LeaseHolder;
 use replica_tracker::ReplicationTracker;
 use reporter::Reporter;
 use schedules::{ScheduleRunner, VmActions};
+use shutdown::ShutdownDriver;
 use traces::TaskTraces;
 
 /// A fatal error at startup or in the event loop.
@@ -171,7 +174,21 @@ pub async fn run_with(
         migrations_tx,
     );
     uplink.receive(inbound, replica_store.clone(), Arc::clone(&images));
-    let replicator = Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx);
+    let replicator =
+        Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx.clone());
+    let shutdown = ShutdownDriver {
+        inputs_tx: inputs_tx.clone(),
+        links: uplink.links(),
+        jobs_rx,
+        statuses_rx: replicator.statuses(),
+    };
+    let stop = async move {
+        stop.await;
+        // The instances of a cloud host do not depend on this machine.
+        if needs_images {
+            Box::pin(shutdown.run()).await;
+        }
+    };
     let replication =
         ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.statuses());
     let outbound = MigrationSource::new(
@@ -277,7 +294,7 @@ pub async fn run_with(
         () = keep_renewed(identity, &data_dir, async |csr| uplink.renew(csr).await) => Ok(()),
     };
     systemd::stopping();
-    tracing::info!("agent stopping; VMs keep running");
+    tracing::info!(running_vms = agent.core.running(), "agent stopping");
     if let Some(link) = &agent.link {
         link.save();
     }

@@ -87,14 +87,17 @@ impl ReplicationTracker {
 /// Builds the disk replication job for `replica`. Returns `None` unless this host is the sender,
 /// has the VM and has finished creating its disks.
 fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
+    let (vm, state) = core.vm(replica.vm)?;
     let (to, address, cluster, request) = match replica.side {
+        ReplicationSide::Sender { to, address } if core.is_shutting_down() && state.is_halted() => {
+            (to, address, None, ReplicationJob::AT_SHUTDOWN)
+        }
         ReplicationSide::Sender { to, address } => (to, address, None, 0),
         ReplicationSide::PeerSender { cluster, to, address, request } => {
             (to, address, Some(cluster), request)
         }
         _ => return None,
     };
-    let (vm, state) = core.vm(replica.vm)?;
     let has_disks = !matches!(
         state,
         VmPhase::Absent | VmPhase::Preparing | VmPhase::Prepared | VmPhase::Removed

@@ -7,6 +7,7 @@ use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Generation, Name, VmId};
 
 use super::drift_check::{self, LiveState};
+use super::saved_guest;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::copy::DiskCopier;
 use crate::storage::layout::VmFiles;
@@ -46,6 +47,7 @@ pub(super) fn revert(
 ) -> HypervisorResult<Generation> {
     let vm = desired.id;
     vms.redefine_snapshots(vm, hypervisor)?;
+    saved_guest::validate(vms, hypervisor, desired)?;
     let spec = vms.domain_spec(desired, images)?;
     // Read the firmware state first, so that a corrupt copy leaves the VM unchanged.
     let firmware = vms.snapshot_firmware(vm, name).map_err(failed("read", vms, vm))?;

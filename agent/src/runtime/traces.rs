@@ -46,7 +46,10 @@ impl TaskTraces {
     pub(super) fn finish(&mut self, vm: VmId, outcome: &TaskOutcome) -> Span {
         let span = self.running.remove(&vm).unwrap_or_else(Span::none);
         match outcome {
-            TaskOutcome::Done | TaskOutcome::Reverted(_) | TaskOutcome::Abandoned => {}
+            TaskOutcome::Done
+            | TaskOutcome::Skipped
+            | TaskOutcome::Reverted(_)
+            | TaskOutcome::Abandoned => {}
             TaskOutcome::Rejected(why) | TaskOutcome::Unavailable(why) => trace::fail(&span, why),
             TaskOutcome::NotFound => trace::fail(&span, "the domain does not exist"),
             TaskOutcome::Unreachable => trace::fail(&span, "the hypervisor did not respond"),

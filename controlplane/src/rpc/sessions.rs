@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use novacron_controlplane_core::command::{BackupCommand, ScheduleCommand};
+use novacron_controlplane_core::command::{BackupCommand, ScheduleCommand, VmCommand};
 use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::scheduler::drain;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_daemon::clock;
 use novacron_daemon::repository::StepServer;
@@ -20,7 +21,7 @@ use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::wire::telemetry::{TelemetryRequest, TelemetryResponse};
-use novacron_protocol::{HostId, MemberId, Millis, Term};
+use novacron_protocol::{HostId, MemberId, Millis, Term, VmId};
 use novacron_transport::{
     CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, Session, SessionError,
 };
@@ -382,6 +383,9 @@ impl SessionServer {
                 let command = Command::Schedule(ScheduleCommand::Report { host, reports });
                 self.commit_report(host, command).await.map_or_else(reject, |()| CallResponse::Done)
             }
+            (CallRequest::Evacuate { vm }, Peer::Host(host)) => {
+                self.evacuate(host, vm).await.map_or_else(reject, |()| CallResponse::Done)
+            }
             (CallRequest::SitePeers { image }, Peer::Host(host)) => {
                 CallResponse::SitePeers(self.cluster.state().site_peers(host, image))
             }
@@ -476,6 +480,20 @@ impl SessionServer {
     ) -> Result<(), CallRejection> {
         report.check().map_err(|error| CallRejection::Rejected(error.to_string()))?;
         self.commit_report(host, BackupCommand::Record { host, report }.into()).await
+    }
+
+    async fn evacuate(&self, host: HostId, id: VmId) -> Result<(), CallRejection> {
+        let state = self.cluster.state();
+        let (vm, to) = drain::evacuation(&state, host, id).map_err(CallRejection::Rejected)?;
+        let operation = drain::operation_id(host, vm, self.admission.clock.timestamp());
+        let command = VmCommand::Migrate {
+            vm: id,
+            to: Some(to),
+            auto_converge: true,
+            operation,
+            expected: None,
+        };
+        self.commit_report(host, command.into()).await
     }
 
     async fn commit_report(&self, host: HostId, command: Command) -> Result<(), CallRejection> {

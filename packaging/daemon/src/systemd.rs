@@ -24,6 +24,23 @@ pub fn stopping() {
     notify(&[NotifyState::Stopping]);
 }
 
+/// Asks systemd to wait for another `time` before it kills this stopping daemon, and shows `status`.
+pub fn delay_stop(time: Duration, status: &str) {
+    let time_us = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+    notify(&[NotifyState::ExtendTimeoutUsec(time_us), NotifyState::Status(status)]);
+}
+
+/// Returns whether systemd is shutting the whole machine down. Blocks while it asks.
+pub fn is_machine_stopping() -> bool {
+    let mut systemctl = std::process::Command::new("systemctl");
+    // A sandbox hides PID 1, by which systemctl would tell that it is not in a chroot.
+    systemctl
+        .arg("is-system-running")
+        .env("SYSTEMD_IGNORE_CHROOT", "1")
+        .env_remove("NOTIFY_SOCKET");
+    is_service() && systemctl.output().is_ok_and(|output| output.stdout == b"stopping\n")
+}
+
 /// Sends one keep-alive notification to the systemd watchdog.
 pub fn alive() {
     notify(&[NotifyState::Watchdog]);

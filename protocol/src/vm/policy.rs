@@ -135,6 +135,21 @@ pub enum OnDrift {
     Adopt,
 }
 
+/// Policy for a running VM whose host shuts down or reboots. A guest that cannot be saved or migrated
+/// is shut down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum OnHostShutdown {
+    /// The guest is shut down, and boots when the host is back.
+    #[default]
+    Stop,
+    /// The guest's memory is written to the host's disk, and it continues when the host is back.
+    Save,
+    /// The guest is live-migrated to another host.
+    Migrate,
+}
+
 /// Error parsing an [`OnDisconnect`] policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OnDisconnectError {

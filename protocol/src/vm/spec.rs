@@ -10,7 +10,9 @@ use super::device::{
 use super::platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
-use super::policy::{HaPolicy, OnDisconnect, OnDrift, RecoveryPointObjective, StopTimeout};
+use super::policy::{
+    HaPolicy, OnDisconnect, OnDrift, OnHostShutdown, RecoveryPointObjective, StopTimeout,
+};
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
     CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN,
@@ -141,6 +143,9 @@ sparse_struct! {
         /// How to handle power state changes made outside NovaCron.
         #[serde(default)]
         pub on_drift: OnDrift,
+        /// Whether the guest is shut down, saved or migrated when its host shuts down or reboots.
+        #[serde(default)]
+        pub on_host_shutdown: OnHostShutdown,
         /// Policy for the VM when its host fails. `restart` starts it on another host from its disk
         /// replica, and requires `replicate`. `recreate` starts it from its image, without its data.
         /// `restore` starts it from its latest backup.
@@ -238,6 +243,7 @@ impl VmSpec {
             priority: 0,
             on_disconnect: OnDisconnect::default(),
             on_drift: OnDrift::default(),
+            on_host_shutdown: OnHostShutdown::default(),
             ha: HaPolicy::default(),
             replicate: None,
             rpo: None,
@@ -527,7 +533,9 @@ impl VmSpec {
             | "replicate" | "delete_protection" | "stop_timeout" | "description" => {
                 ChangeEffect::Now
             }
-            "start_order" | "start_delay_s" | "placement" | "rpo" => ChangeEffect::Now,
+            "start_order" | "start_delay_s" | "placement" | "rpo" | "on_host_shutdown" => {
+                ChangeEffect::Now
+            }
             _ if matches!(
                 field.rsplit('/').next(),
                 Some("bus" | "cache" | "slot" | "pci_slot")

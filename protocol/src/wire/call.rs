@@ -177,6 +177,9 @@ pub enum CallRequest {
     InjectFault(crate::api::cluster::drill::NodeFault),
     /// A request to a member of a peer cluster.
     Federation(Box<crate::federation::wire::FederationRequest>),
+    /// Asks a member to migrate a VM away from the calling host, which is shutting down. The response
+    /// is `Done` once the migration has been accepted.
+    Evacuate { vm: VmId },
 }
 
 /// Whether a migration destination is ready to receive a VM.

@@ -538,6 +538,7 @@ samples!(request: CallRequest {
         delay: Millis(200),
         exempt: vec![([192, 0, 2, 1], 7412).into()],
     })),
+    "evacuate": CallRequest::Evacuate { vm: _ } => CallRequest::Evacuate { vm: vm() },
     "federation": CallRequest::Federation(_) => federation_request(FederationRequest::Ping),
     "audit-progress": CallRequest::AuditProgress => CallRequest::AuditProgress,
     "audit-block": CallRequest::AuditBlock { number: _ } => CallRequest::AuditBlock { number: 3 },

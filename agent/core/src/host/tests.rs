@@ -2,6 +2,7 @@
 
 mod drift;
 mod scheduled;
+mod shutdown;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -495,6 +496,7 @@ impl HostModel {
             VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_) => {
                 unreachable!("this test has no migrations")
             }
+            VmTask::Save(_) => unreachable!("this test never shuts the host down"),
             VmTask::Define(_) => {
                 self.domains.entry(vm).or_insert(DomainState::Off);
             }

@@ -4,7 +4,7 @@ use novacron_protocol::vm::{ObservedVm, VmState};
 
 use super::retry::RetryKind;
 use super::transition::{VmGoal, VmPhase};
-use super::{DISCONNECTED, VmReconciler};
+use super::{DISCONNECTED, HOST_SHUTDOWN, VmReconciler};
 
 /// Reason reported for a guest that the hypervisor has paused.
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
@@ -23,6 +23,7 @@ impl VmReconciler {
             _ if self.forced_off && self.state == VmPhase::Off && !self.is_held_off() => {
                 (self.reported_state, ObservedVm::FORCED_OFF)
             }
+            _ if self.stops_with_host() => (self.reported_state, HOST_SHUTDOWN),
             _ if self.is_held_off() => (self.reported_state, DISCONNECTED),
             _ if self.awaits_lease() => (self.reported_state, DISCONNECTED),
             _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),

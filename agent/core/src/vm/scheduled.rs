@@ -18,7 +18,7 @@ impl VmReconciler {
     pub(crate) fn begin_scheduled_action(&mut self, kind: OneShotKind) -> Option<VmTask> {
         self.is_idle().then(|| {
             self.enter(VmPhase::InAction);
-            self.is_action_scheduled = true;
+            self.is_action_local = true;
             VmTask::Action(kind, Arc::clone(&self.desired))
         })
     }
@@ -34,6 +34,10 @@ impl VmReconciler {
 
     fn is_idle(&self) -> bool {
         let has_action = self.action.is_some() || self.next_action().is_some();
-        self.is_sole_owner() && self.is_settled() && self.has_domain() && !has_action
+        self.host_shutdown.is_none()
+            && self.is_sole_owner()
+            && self.is_settled()
+            && self.has_domain()
+            && !has_action
     }
 }

@@ -33,6 +33,9 @@ pub enum VmTask {
     Resume,
     /// Suspend the guest's vCPUs.
     Pause,
+    /// Write the guest's memory to disk and stop it. It continues from there if the VM still has this
+    /// revision at its next start.
+    Save(Generation),
     /// Run a one-time action, such as a reset or snapshot.
     Action(OneShotKind, Arc<DesiredVm>),
 }
@@ -47,6 +50,8 @@ impl VmTask {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskOutcome {
     Done,
+    /// The domain was not redefined, because a saved guest continues with the hardware that it had.
+    Skipped,
     /// The domain was reverted to a snapshot. The value is the VM's spec revision at the time of
     /// the snapshot.
     Reverted(Generation),

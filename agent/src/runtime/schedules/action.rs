@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::backup::runner::BackupRunner;
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::runtime::input::{LoopInput, ReconcilerCall};
+use crate::runtime::input::{LoopInput, with_reconciler};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the guest agent may fail to answer while a command runs.
@@ -80,10 +80,9 @@ impl VmActions {
         &self,
         call: impl FnOnce(&mut HostReconciler) -> T + Send + 'static,
     ) -> Result<T, AttemptError> {
-        let (result_tx, result_rx) = oneshot::channel();
-        let call = ReconcilerCall(Box::new(move |core| drop(result_tx.send(call(core)))));
-        self.inputs_tx.send(LoopInput::Reconciler(call)).await.map_err(AttemptError::failed)?;
-        result_rx.await.map_err(AttemptError::failed)
+        with_reconciler(&self.inputs_tx, call)
+            .await
+            .ok_or_else(|| AttemptError::failed("the agent is stopping"))
     }
 
     async fn condition(&self, vm: VmId) -> Result<VmCondition, AttemptError> {

@@ -2,6 +2,7 @@
 //!
 //! - the backing images, storage pools and data disks that the VM uses
 //! - whether a clone or incoming migration is unfinished, and whether the VM migrated away
+//! - the revision at which the guest was saved for a host shutdown
 //! - a digest of the domain XML, used to detect changes made outside NovaCron
 
 use std::collections::BTreeSet;
@@ -11,7 +12,7 @@ use std::path::Path;
 
 use novacron_protocol::encoding::record;
 use novacron_protocol::vm::{DataDisk, DesiredVm};
-use novacron_protocol::{Digest, Name, VmId};
+use novacron_protocol::{Digest, Generation, Name, VmId};
 
 use super::{COPYING, VmFiles};
 use crate::files;
@@ -23,6 +24,7 @@ const POOLS: &str = "pools";
 const DATA_DISKS: &str = "disks";
 const DEPARTED: &str = "departed";
 const ARRIVING: &str = "arriving";
+const SAVED: &str = "saved";
 const DEFINITION: &str = "definition";
 const DEFINITION_FORMAT: u16 = 2;
 
@@ -87,6 +89,27 @@ impl VmFiles {
     /// Whether a migration has copied the VM's disks to another host since the guest last ran here.
     pub(super) fn has_departed(&self, vm: VmId) -> bool {
         self.of(vm).join(DEPARTED).exists()
+    }
+
+    /// Records the VM's revision when its guest is saved, or removes the record for `None`.
+    pub(crate) fn record_saved_revision(
+        &self,
+        vm: VmId,
+        revision: Option<Generation>,
+    ) -> io::Result<()> {
+        let path = self.of(vm).join(SAVED);
+        match revision {
+            Some(revision) => {
+                files::replace(&path, revision.0.to_string().as_bytes(), files::Fsync::Yes)
+            }
+            None => files::remove(&path),
+        }
+    }
+
+    /// Reads that record. A damaged one yields revision 0, which no VM has.
+    pub(crate) fn saved_revision(&self, vm: VmId) -> io::Result<Option<Generation>> {
+        let text = files::optional(fs::read_to_string(self.of(vm).join(SAVED)))?;
+        Ok(text.map(|text| Generation(text.parse().unwrap_or_default())))
     }
 
     /// Whether `disk` has existed on this host since it was added to the VM's spec.

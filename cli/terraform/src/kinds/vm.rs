@@ -77,6 +77,7 @@ pub const SPEC: &[Field] = &[
     defaulted("priority", Number, "0"),
     defaulted("on_disconnect", Duration, r#""keep""#),
     defaulted("on_drift", Choice(&["reconcile", "adopt"]), r#""reconcile""#),
+    defaulted("on_host_shutdown", Choice(&["stop", "save", "migrate"]), r#""stop""#),
     defaulted("ha", Choice(&["none", "restart", "recreate", "restore"]), r#""none""#),
     optional("replicate", Duration),
     optional("rpo", Duration),

@@ -10,6 +10,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use novacron_protocol::vm::OnHostShutdown;
 use novacron_protocol::{Digest, HostId, OperationId, Timestamp, VmId};
 use uuid::Builder;
 
@@ -123,6 +124,19 @@ pub fn next(state: &State, host: &Host, drain: &Drain) -> DrainStep {
             DrainStep::Stuck(format!("{len} VM(s) cannot migrate: {}", stay.join("; ")))
         }
     }
+}
+
+/// Chooses the destination for a VM whose `host` is shutting down.
+///
+/// # Errors
+/// The reason why the VM must stay. A host may move only its own VMs, and only if their policy says so.
+pub fn evacuation(state: &State, host: HostId, vm: VmId) -> Result<(&Vm, HostId), String> {
+    let may_move = |vm: &&Vm| {
+        vm.status.host == Some(host) && vm.spec.on_host_shutdown == OnHostShutdown::Migrate
+    };
+    let vm = state.vm(vm).filter(may_move).ok_or("this host may not migrate the VM")?;
+    let nowhere = || format!("no host can take it: {}", scheduler::why_no_destination(state, vm));
+    Ok((vm, scheduler::choose_move(state, vm).ok_or_else(nowhere)?))
 }
 
 /// Chooses the number of concurrent migrations.

@@ -155,6 +155,15 @@ function PolicyFields({ spec }: SpecProps) {
         {...spec.text("on_disconnect")}
       />
       <SelectField
+        label="When the host shuts down"
+        {...spec.field<string>("on_host_shutdown", "stop")}
+        options={[
+          { value: "stop", label: "Shut down" },
+          { value: "save", label: "Save and continue later" },
+          { value: "migrate", label: "Migrate" },
+        ]}
+      />
+      <SelectField
         label="Power changes outside NovaCron"
         {...spec.field<string>("on_drift", "reconcile")}
         options={[

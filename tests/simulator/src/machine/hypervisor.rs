@@ -113,7 +113,7 @@ impl Hypervisor {
             }
             VmTask::Shutdown if self.domains.contains_key(&vm) => TaskOutcome::Done,
             VmTask::Shutdown => TaskOutcome::NotFound,
-            VmTask::Destroy => self.switch(vm, DomainState::Off),
+            VmTask::Destroy | VmTask::Save(_) => self.switch(vm, DomainState::Off),
             VmTask::Remove(_) if self.is_on(vm) => {
                 TaskOutcome::Rejected("the domain is on".to_owned())
             }

@@ -18,7 +18,8 @@ const TEXT_FIELDS: &str = "actor address addresses agent_version aggregate api_a
     experiment failure firmware full_read function functions gateway goal grade group_by ha \
     health held_because hint host hostname hugepages hypervisor kind label last last_state \
     libvirt_network mac machine machines message metric missed mode model monitors name network \
-    networks on_disconnect on_drift operation os outcome overlap owner path peer_id peer_kind \
+    networks on_disconnect on_drift on_host_shutdown \
+    operation os outcome overlap owner path peer_id peer_kind \
     peer_name phase policy pool problem project projects protocol reason region remote_address \
     replicate repository resource restart_reason role rpo rule schedule scsi_controller \
     secure_boot sent_because severity site state status stop_timeout stopped_because strategy \

@@ -204,7 +204,9 @@ impl Hosts {
             (VmTask::Destroy | VmTask::Shutdown, _) => {
                 (copy.domain, copy.frozen) = (Some(DomainState::Off), false);
             }
-            (VmTask::Action(..), _) => unreachable!("this test requests no such task"),
+            (VmTask::Action(..) | VmTask::Save(_), _) => {
+                unreachable!("this test requests no such task")
+            }
             (VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_), _) => {
                 unreachable!("migration tasks are handled in `work`")
             }
