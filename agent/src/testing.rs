@@ -44,6 +44,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         dedicated: None,
         preempted: false,
         disks_created: false,
+        rollbacks: 0,
         epoch: 0,
         disk_move: None,
         restore: None,

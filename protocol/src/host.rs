@@ -14,7 +14,7 @@ use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::pool::PoolReport;
 use crate::storage::volume::Volume;
-use crate::vm::{CpuFeatures, LocalName};
+use crate::vm::{CpuFeatures, HardwareVersion, LocalName};
 use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
 
 /// The resources that a host offers to VMs. The agent reports them on connect and on every change.
@@ -128,6 +128,9 @@ pub struct HostPlatform {
     pub secure_boot: Option<SecureBootKeys>,
     /// Whether the host can emulate a TPM.
     pub tpm: bool,
+    /// The newest hardware version that the agent can define. Omitted if it is 1.
+    #[serde(default, skip_serializing_if = "crate::encoding::tagged::is_default")]
+    pub hardware_version: HardwareVersion,
 }
 
 /// Decodes a platform. It takes several KiB, and most hosts of a fleet have the same one.

@@ -47,7 +47,7 @@ pub use device::{
     LocalNameError, MacAddress, MacAddressError, Nic, NicModel, serial_of,
 };
 pub use guest::GuestIdentity;
-pub use pin::{CPU_MODES, CpuFeatures, PlatformPin};
+pub use pin::{CPU_MODES, CpuFeatures, HardwareVersion, PlatformPin};
 pub use platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
@@ -234,6 +234,10 @@ pub struct DesiredVm {
     /// it migrates.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: u64,
+    /// Number of reverts and in-place restores requested so far. With `epoch`, it determines the
+    /// generation id, by which a guest learns that its disks went back in time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rollbacks: u32,
     /// The disk that is moving to another pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_move: Option<Box<DiskMove>>,
@@ -257,6 +261,11 @@ impl DesiredVm {
     /// Returns the name of the VM's libvirt domain, which stays when the VM is renamed.
     pub fn domain_name(&self) -> &Name {
         self.domain_name.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Returns the pinned hardware version, or the first one for a VM without a pin.
+    pub fn hardware_version(&self) -> HardwareVersion {
+        self.pin.as_ref().map(|pin| pin.hardware_version).unwrap_or_default()
     }
 
     /// Iterates over the images that the VM needs: its boot image and its CD images.

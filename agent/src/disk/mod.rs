@@ -8,6 +8,7 @@ pub mod qemu_img;
 pub mod rbd;
 pub(crate) mod snapshot_image;
 pub mod tracking;
+pub mod tuning;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

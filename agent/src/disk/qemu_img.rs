@@ -13,6 +13,7 @@ use novacron_protocol::storage::image::{FileRole, ImageFile};
 
 use crate::disk::link::{self, DiskFormat};
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, GRANULARITY_BYTES};
+use crate::disk::tuning::OVERLAY_OPTIONS;
 use crate::disk::{DiskLocation, StorageError, StorageResult, allocated_bytes};
 use crate::files;
 
@@ -39,8 +40,8 @@ pub fn ensure(
         let text = format!("disk size {size} is less than the image size {}", image.virtual_size);
         return Err(StorageError::Refused(text));
     }
-    let format = OsStr::new(format_of(image));
-    create(path, &[OsStr::new("-F"), format, OsStr::new("-b"), base.as_os_str()], size)
+    let options = ["-o", OVERLAY_OPTIONS, "-F", format_of(image), "-b"].map(OsStr::new);
+    create(path, &[&options[..], &[base.as_os_str()]].concat(), size)
 }
 
 /// Copies the inactive disk `from` to `to`, with backing file `base` and without snapshots.
@@ -57,7 +58,7 @@ pub fn copy(
     let (from, format) = from.qemu_name();
     command.args(["convert", "-q", "-f", format.as_str(), "-O", "qcow2"]);
     if let Some((image, base)) = base {
-        command.args(["-F", format_of(image), "-B"]).arg(base);
+        command.args(["-o", OVERLAY_OPTIONS, "-F", format_of(image), "-B"]).arg(base);
     }
     run(command.arg(from).arg(to), should_abort)?;
     files::restrict_access(to);

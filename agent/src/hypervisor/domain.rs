@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use novacron_protocol::scheduling::dedicated::PciDevice;
 use novacron_protocol::vm::{
-    BootDevice, Chipset, CpuFeatures, DiskBus, DiskCache, IoLimits, LocalName, MacAddress,
-    NicModel, Platform, VmSpec,
+    BootDevice, Chipset, CpuFeatures, DiskBus, DiskCache, HardwareVersion, IoLimits, LocalName,
+    MacAddress, NicModel, Platform, VmSpec,
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 
@@ -22,6 +22,9 @@ pub struct DomainSpec {
     pub revision: Generation,
     /// The placement epoch, with which this host claims RBD images.
     pub epoch: u64,
+    /// Number of reverts and in-place restores, each of which changes the generation id.
+    pub rollbacks: u32,
+    pub hardware_version: HardwareVersion,
     pub cpus: VcpuCount,
     /// Maximum number of vCPUs that can be hot-plugged.
     pub cpus_max: VcpuCount,
@@ -71,6 +74,7 @@ pub struct DomainDisk {
     /// Whether the disk is in a shared pool.
     pub is_shared: bool,
     pub bus: DiskBus,
+    /// Never [`DiskCache::Auto`].
     pub cache: DiskCache,
     /// Name exposed to the guest as the disk's serial number.
     pub name: Option<Name>,
@@ -140,6 +144,8 @@ impl DomainSpec {
             name,
             revision: Generation(0),
             epoch: 0,
+            rollbacks: 0,
+            hardware_version: HardwareVersion::V1,
             cpus,
             cpus_max: cpus,
             memory,
@@ -204,7 +210,7 @@ impl DomainDisk {
             is_linked: false,
             is_shared: false,
             bus: DiskBus::default(),
-            cache: DiskCache::default(),
+            cache: DiskCache::Writeback,
             name: None,
             size: None,
             limits: IoLimits::default(),

@@ -2,12 +2,13 @@
 
 mod pci;
 pub(crate) mod source;
+mod tuning;
 
 use novacron_protocol::Name;
 use novacron_protocol::limits::VCPUS_WITHOUT_IOMMU_MAX;
 use novacron_protocol::vm::{
-    BootDevice, CPU_MODES, Chipset, DiskBus, DiskCache, DisplayKind, IoLimits, ScsiController,
-    VideoModel, serial_of,
+    BootDevice, CPU_MODES, Chipset, DiskBus, DisplayKind, IoLimits, ScsiController, VideoModel,
+    serial_of,
 };
 
 use super::domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, NicLink};
@@ -51,6 +52,7 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     let max = spec.cpus_max.max(spec.cpus).to_string();
     spec.binding.render_vcpu(&mut xml, current.as_deref(), &max);
     spec.binding.render_tuning(&mut xml);
+    tuning::render_domain(&mut xml, spec);
     render_boot(&mut xml, spec, domain_type);
     // KVM on x86 implements the Hyper-V interfaces; QEMU's emulation does not.
     let hyperv =
@@ -58,10 +60,8 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     render_features(&mut xml, spec, hyperv);
     render_cpu(&mut xml, spec, domain_type);
     xml.open("clock", &[("offset", spec.platform.clock.as_str())]);
-    if hyperv {
-        xml.empty("timer", &[("name", "rtc"), ("tickpolicy", "catchup")]);
-        xml.empty("timer", &[("name", "hpet"), ("present", "no")]);
-        xml.empty("timer", &[("name", "hypervclock"), ("present", "yes")]);
+    if domain_type == DomainType::Kvm {
+        tuning::render_timers(&mut xml, spec, hyperv);
     }
     xml.close("clock");
     xml.leaf("on_poweroff", &[], "destroy");
@@ -244,7 +244,7 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
         xml.empty("driver", &[("intremap", "on"), ("eim", "on")]);
         xml.close("iommu");
     }
-    render_pci_device(xml, "memballoon", &[("model", "virtio")], PciAddress::BALLOON);
+    tuning::render_devices(xml, spec);
     // Without an entropy source, key generation stalls the guest's first boot.
     xml.open("rng", &[("model", "virtio")]);
     xml.leaf("backend", &[("model", "random")], "/dev/urandom");
@@ -305,7 +305,10 @@ fn render_controllers(xml: &mut XmlWriter, spec: &DomainSpec) {
 
 fn render_scsi_controller(xml: &mut XmlWriter, spec: &DomainSpec, address: PciAddress) {
     let model = ("model", spec.platform.scsi_controller.as_str());
-    render_pci_device(xml, "controller", &[("type", "scsi"), ("index", "0"), model], address);
+    xml.open("controller", &[("type", "scsi"), ("index", "0"), model]);
+    tuning::render_scsi_driver(xml, spec);
+    address.render(xml);
+    xml.close("controller");
 }
 
 fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
@@ -368,13 +371,13 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
     xml.open("disk", &[("type", source::disk_type(&disk.location)), ("device", "disk")]);
     let pci_slot = match disk.kind {
         DiskKind::Writable => {
-            let cache = ("cache", cache_name(disk.cache));
+            let cache = ("cache", disk.cache.into());
             let mut kind =
                 vec![("name", "qemu"), ("type", disk.format.as_str()), cache, ("discard", "unmap")];
             kind.extend(spec.pauses_on_read_error.then_some(("rerror_policy", "stop")));
             // A guest that another host has fenced must pause instead of serving its clients.
             kind.extend(disk.location.image().map(|_| ("error_policy", "stop")));
-            xml.empty("driver", &kind);
+            tuning::render_disk_driver(xml, disk, spec, &kind);
             disk.pci_slot
         }
         DiskKind::Seed => {
@@ -482,6 +485,7 @@ fn render_nic(xml: &mut XmlWriter, nic: &DomainNic, spec: &DomainSpec, boot: Opt
         xml.close("vlan");
     }
     xml.empty("model", &[("type", nic.model.as_str())]);
+    tuning::render_nic_driver(xml, nic, spec);
     render_boot_priority(xml, boot);
     if boot.is_none() {
         // Guests boot faster without the PXE ROM.
@@ -491,16 +495,6 @@ fn render_nic(xml: &mut XmlWriter, nic: &DomainNic, spec: &DomainSpec, boot: Opt
         PciAddress::of_slot(spec.chipset(), slot).render(xml);
     }
     xml.close("interface");
-}
-
-const fn cache_name(cache: DiskCache) -> &'static str {
-    match cache {
-        DiskCache::Writeback => "writeback",
-        DiskCache::None => "none",
-        DiskCache::Writethrough => "writethrough",
-        DiskCache::Directsync => "directsync",
-        DiskCache::Unsafe => "unsafe",
-    }
 }
 
 #[cfg(target_arch = "aarch64")]
@@ -536,7 +530,7 @@ mod tests {
     use crate::hypervisor::KernelBoot;
     use crate::hypervisor::binding::HostBinding;
     use novacron_protocol::scheduling::dedicated::{HugepageSize, PciDevice};
-    use novacron_protocol::vm::{NicModel, OsProfile, VmSpec};
+    use novacron_protocol::vm::{DiskCache, HardwareVersion, NicModel, OsProfile, VmSpec};
     use novacron_protocol::{ByteCount, Generation, VcpuCount, VmId};
 
     fn id() -> VmId {
@@ -566,6 +560,13 @@ mod tests {
     #[test]
     fn renders_disk_boot() {
         insta::assert_snapshot!("disk_boot", rendered(&spec(), DomainType::Kvm));
+    }
+
+    #[test]
+    fn renders_hardware_version_2() {
+        let mut spec = DomainSpec { hardware_version: HardwareVersion::V2, ..spec() };
+        spec.disks[0].cache = DiskCache::None;
+        insta::assert_snapshot!("hardware_version_2", rendered(&spec, DomainType::Kvm));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use novacron_protocol::host::{HostPlatform, SecureBootKeys};
 use novacron_protocol::limits::{MACHINE_ALIASES_MAX, PLATFORM_NAMES_MAX};
-use novacron_protocol::vm::{CPU_MODES, CpuFeatures, LocalName};
+use novacron_protocol::vm::{CPU_MODES, CpuFeatures, HardwareVersion, LocalName};
 use roxmltree::{Document, Node};
 use serde_json::Value;
 
@@ -41,6 +41,7 @@ pub(super) fn read<E: From<roxmltree::Error>>(
         uefi: offers(domain, "os", "efi"),
         secure_boot: secure_boot_keys(&DESCRIPTOR_DIRS, &loaders),
         tpm: offers(domain, "tpm", "emulator"),
+        hardware_version: HardwareVersion::V2,
         ..HostPlatform::default()
     };
     read_machines(Document::parse(capabilities)?.root(), &mut platform);

@@ -7,6 +7,7 @@
 //! the VM's directory holds symlinks to them. Its original XML is saved in `<vms_dir>/adopted/`.
 
 mod adopted;
+mod cache_mode;
 mod disks;
 mod firmware;
 mod metadata;
@@ -161,6 +162,8 @@ impl VmFiles {
             name: vm.domain_name().clone(),
             revision: vm.revision,
             epoch: vm.epoch,
+            rollbacks: vm.rollbacks,
+            hardware_version: vm.hardware_version(),
             cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
             memory_max: spec.memory_limit(),
             cpu_model: pin.map(|pin| &pin.cpu_model).or(spec.cpu_model.as_ref()).cloned(),
@@ -170,7 +173,7 @@ impl VmFiles {
             boot_order: spec.boot_order.clone(),
             nvram: spec.platform().uefi.then(|| self.of(vm.id).join(NVRAM)),
             kernel,
-            disks: self.domain_disks(vm)?,
+            disks: self.domain_disks(vm, images)?,
             cdroms: spec
                 .cdroms
                 .iter()
@@ -191,7 +194,7 @@ impl VmFiles {
         })
     }
 
-    fn domain_disks(&self, vm: &DesiredVm) -> StorageResult<Vec<DomainDisk>> {
+    fn domain_disks(&self, vm: &DesiredVm, images: &ImageStore) -> StorageResult<Vec<DomainDisk>> {
         let mut disks = Vec::new();
         let (root, default_bus) = (&vm.spec.root, vm.spec.platform().disk_bus);
         if vm.boot_disk().is_some() {
@@ -204,7 +207,7 @@ impl VmFiles {
                 slot: root.slot.unwrap_or_default(),
                 pci_slot: root.pci_slot,
                 limits: root.limits,
-                cache: root.cache,
+                cache: self.cache_mode(vm, images, root.pool.as_ref(), root.cache)?,
                 size: vm.spec.disk,
                 ..own
             });
@@ -224,7 +227,7 @@ impl VmFiles {
                 slot: disk.slot.unwrap_or_default(),
                 pci_slot: disk.pci_slot,
                 limits: disk.limits,
-                cache: disk.cache,
+                cache: self.cache_mode(vm, images, disk.pool.as_ref(), disk.cache)?,
                 name,
                 size,
                 ..own

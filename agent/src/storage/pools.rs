@@ -14,6 +14,7 @@ use std::time::Duration;
 use std::{io, iter, thread};
 
 use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolBackend};
+use novacron_protocol::vm::DiskCache;
 use novacron_protocol::{Name, ObjectId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ use crate::blocking;
 use crate::disk::rbd::RbdPool;
 use crate::disk::{StorageError, StorageResult};
 use identity::LocalDirs;
-pub(crate) use identity::PoolFault;
+pub(crate) use identity::{PoolFault, token_key};
 
 /// The storage that holds VM disks. The pool `None` is the host's default directory.
 #[derive(Debug)]
@@ -145,6 +146,11 @@ impl StoragePools {
     /// Whether other hosts see the disks in `pool`. Does no I/O.
     pub fn is_shared(&self, pool: Option<&Name>) -> bool {
         pool.is_some_and(|name| self.get(name).is_ok_and(|it| it.desired.backend.is_shared()))
+    }
+
+    /// Returns the cache mode that `pool` sets for its disks. Does no I/O.
+    pub(crate) fn cache(&self, pool: Option<&Name>) -> DiskCache {
+        pool.and_then(|name| self.get(name).ok()).map(|pool| pool.desired.cache).unwrap_or_default()
     }
 
     /// Whether this host is the manager of the shared `pool`.

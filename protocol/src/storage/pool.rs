@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::host::HostRef;
 use crate::api::resource::ResourceMeta;
+use crate::encoding::tagged::is_default;
 use crate::identity::secret::Sealed;
-use crate::vm::LocalName;
+use crate::vm::{DiskCache, LocalName};
 use crate::{ByteCount, Labels, Name, ObjectId, VmId};
 
 /// Where a pool stores disks.
@@ -104,6 +105,9 @@ pub struct PoolSettings {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10000))]
     pub overcommit_percent: Option<u32>,
+    /// Cache mode of the disks whose own is `auto`, from their VM's next start. Cannot be `unsafe`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cache: DiskCache,
     /// The Ceph user's key. Write-only; an update that omits it keeps the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, max_length = 128))]
@@ -114,7 +118,14 @@ impl PoolSettings {
     /// Returns the settings of a pool for all hosts and projects.
     pub fn new(backend: PoolBackend) -> Self {
         let (host_labels, projects) = Default::default();
-        Self { backend, host_labels, projects, overcommit_percent: None, key: None }
+        Self {
+            backend,
+            host_labels,
+            projects,
+            overcommit_percent: None,
+            cache: DiskCache::Auto,
+            key: None,
+        }
     }
 
     /// Returns the path of the first invalid field, and what is wrong with it.
@@ -134,6 +145,7 @@ impl PoolSettings {
         let are_monitors =
             |all: &Vec<String>| (1..=7).contains(&all.len()) && all.iter().all(|it| is_monitor(it));
         let checks = [
+            (self.cache != DiskCache::Unsafe, "cache", "can be `unsafe` only for single disks"),
             (
                 path.is_none_or(is_path),
                 "backend/path",
@@ -219,13 +231,28 @@ pub struct DesiredPool {
     pub fences: bool,
     /// Deleted VMs whose disks the manager must remove.
     pub removals: Vec<DiskRemoval>,
+    /// See [`PoolSettings::cache`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cache: DiskCache,
 }
 
 impl DesiredPool {
     /// Returns a pool that is not initialised and that another host manages.
     pub fn new(id: ObjectId, name: Name, backend: PoolBackend) -> Self {
         let (host_labels, key, sealed, token, is_manager, fences, removals) = Default::default();
-        Self { id, name, backend, host_labels, key, sealed, token, is_manager, fences, removals }
+        Self {
+            id,
+            name,
+            backend,
+            host_labels,
+            key,
+            sealed,
+            token,
+            is_manager,
+            fences,
+            removals,
+            cache: DiskCache::Auto,
+        }
     }
 }
 

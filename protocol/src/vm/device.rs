@@ -118,8 +118,13 @@ impl DiskBus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum DiskCache {
+    /// The mode of the disk's pool. If the pool sets none, `none` for a file that allows direct I/O,
+    /// and `writeback` for other disks and in hardware version 1.
     #[default]
+    Auto,
     Writeback,
     None,
     Writethrough,

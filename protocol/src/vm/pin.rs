@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::device::LocalName;
+use crate::encoding::tagged::is_default;
 
 /// Values of `cpu_model` that name a libvirt CPU mode, which derives the CPU from the host's.
 pub const CPU_MODES: [&str; 3] = ["host-passthrough", "host-model", "maximum"];
@@ -20,11 +21,37 @@ pub struct PlatformPin {
     /// CPU features that are enabled on top of the model.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub cpu_features: CpuFeatures,
+    /// Version of NovaCron's choice of devices and their tuning. Omitted if it is 1.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hardware_version: HardwareVersion,
+}
+
+/// A set of default devices and their tuning. A VM keeps its version until it is repinned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HardwareVersion(pub u8);
+
+impl HardwareVersion {
+    /// The hardware of release 0.2.0, and of adopted domains.
+    pub const V1: Self = Self(1);
+    /// Adds direct I/O on an I/O thread, NIC queues, free page reporting, timer policies, a
+    /// generation id, a watchdog and a panic device.
+    pub const V2: Self = Self(2);
+}
+
+impl Default for HardwareVersion {
+    fn default() -> Self {
+        Self::V1
+    }
 }
 
 impl fmt::Display for PlatformPin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "machine {}, CPU {}", self.machine, self.cpu_model)?;
+        write!(f, "machine {}, ", self.machine)?;
+        if self.hardware_version > HardwareVersion::V1 {
+            write!(f, "hardware version {}, ", self.hardware_version.0)?;
+        }
+        write!(f, "CPU {}", self.cpu_model)?;
         match self.cpu_features.0.count_ones() {
             0 => Ok(()),
             count => write!(f, " with {count} baseline feature(s)"),

@@ -401,6 +401,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             dedicated: None,
             preempted: false,
             disks_created: false,
+            rollbacks: 0,
             epoch: 0,
             disk_move: None,
             restore: None,

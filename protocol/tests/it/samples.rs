@@ -356,6 +356,7 @@ samples!(disk_bus: DiskBus {
 });
 
 samples!(disk_cache: DiskCache {
+    "auto": DiskCache::Auto => DiskCache::Auto,
     "writeback": DiskCache::Writeback => DiskCache::Writeback,
     "none": DiskCache::None => DiskCache::None,
     "writethrough": DiskCache::Writethrough => DiskCache::Writethrough,

@@ -46,6 +46,15 @@ impl PciAddress {
         }
     }
 
+    /// Returns the address of the watchdog. On i440FX, NICs and disks may take every other slot, so
+    /// it is an unused function of the chipset's own device.
+    pub(super) const fn watchdog(chipset: Chipset) -> Self {
+        match chipset {
+            Chipset::I440fx => Self::on_root_bus(0x01, 4),
+            Chipset::Q35 | Chipset::Virt => Self::on_root_bus(0x1b, 0),
+        }
+    }
+
     pub(super) const fn of_slot(chipset: Chipset, pci_slot: u8) -> Self {
         match chipset {
             Chipset::I440fx => Self::on_root_bus(pci_slot + 2, 0),

@@ -6,7 +6,7 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::limits::PCI_SLOT_MAX;
 use novacron_protocol::vm::unmanaged::UnmanagedDisk;
 use novacron_protocol::vm::{
-    BootDevice, CdDrive, Chipset, DataDisk, DiskBus, DisplayKind, IoLimits, Nic,
+    BootDevice, CdDrive, Chipset, DataDisk, DiskBus, DiskCache, DisplayKind, IoLimits, Nic,
 };
 use roxmltree::Node;
 
@@ -131,7 +131,7 @@ impl ImportedDomain {
             bus,
             cache: self
                 .keep("disk/driver cache", setting(disk, "driver", "cache"))
-                .unwrap_or_default(),
+                .unwrap_or(DiskCache::Writeback),
             limits: IoLimits {
                 iops: limit("total_iops_sec").and_then(|it| it.parse().ok()),
                 bytes_per_second: limit("total_bytes_sec")

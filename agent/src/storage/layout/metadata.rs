@@ -20,7 +20,7 @@ use crate::files::make_dir;
 use crate::hypervisor::DefinitionDigest;
 
 const BASES: &str = "bases";
-const POOLS: &str = "pools";
+pub(super) const POOLS: &str = "pools";
 const DATA_DISKS: &str = "disks";
 const DEPARTED: &str = "departed";
 const ARRIVING: &str = "arriving";

@@ -155,7 +155,7 @@ pub(super) fn verify_shared(
     }
 }
 
-fn token_key() -> PoolKey {
+pub(crate) fn token_key() -> PoolKey {
     PoolKey::new("pool", "token")
 }
 

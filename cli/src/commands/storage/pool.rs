@@ -8,7 +8,7 @@ use novacron_protocol::api::resource::ResourceManifest;
 use novacron_protocol::storage::pool::{
     CephKey, PoolBackend, PoolHealth, PoolSettings, PoolState, StoragePoolView,
 };
-use novacron_protocol::vm::LocalName;
+use novacron_protocol::vm::{DiskCache, LocalName};
 use novacron_protocol::{Labels, Name};
 
 use crate::client::ApiRequest;
@@ -30,7 +30,7 @@ pub(crate) enum PoolCommand {
   novacron pool create nfs --shared /var/lib/novacron/pools/nfs
   novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key")]
     Create(Box<CreateArgs>),
-    /// Change a pool's hosts, projects, overcommit or Ceph credentials
+    /// Change a pool's hosts, projects, overcommit, cache mode or Ceph credentials
     Edit(Box<EditArgs>),
     /// List pools
     List,
@@ -99,6 +99,10 @@ struct SettingsArgs {
     /// Accept disks up to this percentage of a shared pool's capacity [default: 100]
     #[arg(long, value_name = "PERCENT")]
     overcommit: Option<u32>,
+    /// Use this cache mode for disks that set none: auto, none, writeback, writethrough or directsync
+    /// [default: auto]
+    #[arg(long, value_name = "MODE")]
+    cache: Option<DiskCache>,
 }
 
 impl SettingsArgs {
@@ -126,6 +130,7 @@ impl SettingsArgs {
         if !self.projects.is_empty() {
             spec.projects = self.projects;
         }
+        spec.cache = self.cache.unwrap_or(spec.cache);
         spec.overcommit_percent = self.overcommit.or(spec.overcommit_percent);
         Ok(spec)
     }
@@ -235,6 +240,7 @@ fn show(invocation: &Invocation, pool: &StoragePoolView) -> String {
     if spec.backend.is_shared() {
         fields
             .push("free", Cell::or_dash(pool.free))
+            .push("cache", <&str>::from(spec.cache))
             .push("overcommit", Cell::or_dash(spec.overcommit_percent.map(|it| format!("{it} %"))))
             .push("fences", Cell::new(if pool.fences { "yes" } else { "no" }))
             .push("manager", Cell::or_dash(pool.manager.as_ref().map(|host| &host.name)))

@@ -96,8 +96,8 @@ pub const SPEC: &[Field] = &[
 const BUS: Field = optional("bus", Choice(&["virtio", "scsi", "sata", "ide"]));
 const CACHE: Field = defaulted(
     "cache",
-    Choice(&["writeback", "none", "writethrough", "directsync", "unsafe"]),
-    r#""writeback""#,
+    Choice(&["auto", "writeback", "none", "writethrough", "directsync", "unsafe"]),
+    r#""auto""#,
 );
 const POOL: Field = optional("pool", Text);
 const LIMITS: Field =

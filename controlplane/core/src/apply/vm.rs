@@ -151,6 +151,7 @@ impl Transaction<'_> {
         self.update_preemption(id, action);
         self.update_vm(id, |status| {
             status.restarts += u32::from(matches!(action, VmAction::Restart(_)));
+            status.rollbacks += u32::from(matches!(action, VmAction::Revert(_)));
             status.actions += u32::from(intent.one_shot.is_some());
             status.action = intent.one_shot;
             // A repeated delete, such as one by label, must not revoke a request to keep the disks.

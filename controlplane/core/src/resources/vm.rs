@@ -245,6 +245,9 @@ pub struct StoredVmStatus {
     pub disk_move: Option<Box<DiskMoveQueue>>,
     /// See [`DesiredVm::epoch`].
     pub epoch: u64,
+    /// See [`DesiredVm::rollbacks`].
+    #[serde(skip_serializing_if = "tagged::is_default")]
+    pub rollbacks: u32,
     /// Where the host gets the data for creating the VM's disks: from an image, from another VM (a
     /// clone) or from a disk replica (a failover). Once the disks exist, this field returns to its
     /// default, `Image`.
@@ -344,6 +347,7 @@ impl Default for StoredVmStatus {
             claim: None,
             disk_move: None,
             epoch: 0,
+            rollbacks: 0,
             origin: DiskOrigin::Image,
             disks_created: false,
             restore: None,
@@ -663,6 +667,7 @@ impl Vm {
                 .map(Box::new),
             preempted: self.is_released(),
             epoch: self.status.epoch,
+            rollbacks: self.status.rollbacks,
             disk_move: self.status.disk_move.as_ref().map(|it| Box::new(it.current.clone())),
             boot: self.status.boot.clone(),
             media: self.status.media.clone(),

@@ -119,6 +119,8 @@ fn missing_part(pin: &PlatformPin, offer: &HostPlatform) -> Option<String> {
         Some(format!("machine type {}", pin.machine))
     } else if !offer.cpu_models.contains(&pin.cpu_model) {
         Some(format!("CPU model {}", pin.cpu_model))
+    } else if offer.hardware_version < pin.hardware_version {
+        Some(format!("hardware version {}", pin.hardware_version.0))
     } else {
         (!features.is_empty()).then(|| format!("CPU features {features}"))
     }
@@ -140,7 +142,9 @@ pub(crate) fn baseline(state: &State, spec: &VmSpec, host: &Host) -> Option<Plat
             peers.iter().fold(own.cpu_features, |all, (it, _)| all.intersection(it.cpu_features)),
         ),
     };
-    Some(PlatformPin { machine, cpu_model, cpu_features })
+    let hardware_version =
+        peers.iter().map(|(peer, _)| peer.hardware_version).fold(own.hardware_version, Ord::min);
+    Some(PlatformPin { machine, cpu_model, cpu_features, hardware_version })
 }
 
 /// Lists the distinct platforms of the hosts that have `labels`, each with its number of hosts.

@@ -239,6 +239,7 @@ impl State {
             left -= count;
             DesiredPool {
                 host_labels: settings.host_labels.clone(),
+                cache: settings.cache,
                 sealed: pool.spec.key.clone(),
                 token: status.token,
                 is_manager: is_manager(pool),

@@ -14,6 +14,8 @@ export const BACKENDS: Record<Backend["kind"], string> = {
   "local-directory": "Local directory",
 };
 
+const CACHE_MODES = ["auto", "none", "writeback", "writethrough", "directsync"];
+
 const blank = (kind: Backend["kind"]): Backend =>
   kind === "rbd" ? { kind, monitors: [], pool: "", user: "" } : { kind, path: "" };
 
@@ -105,6 +107,13 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
         value={spec.host_labels ?? {}}
       />
       <ListField label="Projects" hint="Separated by commas; empty for all" {...bind("projects")} />
+      <SelectField
+        label="Cache mode"
+        hint="For disks that set none; auto uses direct I/O where possible"
+        options={CACHE_MODES.map((value) => ({ value, label: value }))}
+        value={spec.cache ?? "auto"}
+        onChange={(cache) => setSpec({ ...spec, cache: cache as Schema<"DiskCache"> })}
+      />
       {spec.backend.kind !== "local-directory" && (
         <NumberField
           label="Overcommit (%)"

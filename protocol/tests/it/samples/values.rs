@@ -229,6 +229,7 @@ pub(super) fn desired_set() -> DesiredSet {
         dedicated: None,
         preempted: false,
         disks_created: false,
+        rollbacks: 0,
         epoch: 0,
         disk_move: None,
         restore: None,

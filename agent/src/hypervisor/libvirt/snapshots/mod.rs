@@ -171,7 +171,10 @@ impl Connection {
             disk_only::revert(name, &saved)?;
             return Ok(Generation(leaf(&xml, REVISION).parse().unwrap_or_default()));
         }
-        snapshot.revert(0)?;
+        // A guest gets a new generation id only in a new QEMU process, which libvirt must be told to
+        // start.
+        let has_genid = xml.contains("<genid") || domain.xml_desc(0)?.contains("<genid");
+        snapshot.revert(if has_genid { sys::VIR_DOMAIN_SNAPSHOT_REVERT_FORCE } else { 0 })?;
         if domain.is_active()? {
             // Reapply the balloon target, because the snapshot may have caught the balloon in
             // mid-change.

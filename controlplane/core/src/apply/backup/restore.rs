@@ -169,6 +169,7 @@ impl Transaction<'_> {
         self.update_vm(id, |status| {
             (status.origin, status.restore) = (DiskOrigin::Backup, Some(restore));
             status.action = None;
+            status.rollbacks += 1;
         });
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         self.retarget(id, target, StopMode::Graceful);

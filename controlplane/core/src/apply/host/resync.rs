@@ -261,6 +261,7 @@ impl Transaction<'_> {
             revision: held.revision,
             attempts: unused,
             epoch: held.epoch,
+            rollbacks: held.rollbacks,
             disk_move: held
                 .disk_move
                 .clone()

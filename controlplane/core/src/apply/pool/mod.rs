@@ -122,6 +122,7 @@ impl Transaction<'_> {
         for pool in held {
             let settings = PoolSettings {
                 host_labels: pool.host_labels.clone(),
+                cache: pool.cache,
                 // Hosts do not know the pool's projects. Existing disks stay usable regardless.
                 projects: vec![default_project()],
                 ..PoolSettings::new(pool.backend.clone())

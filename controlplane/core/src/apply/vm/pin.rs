@@ -1,6 +1,6 @@
 //! Sets and changes the machine version and CPU that a VM keeps on every host.
 
-use novacron_protocol::vm::PlatformPin;
+use novacron_protocol::vm::{HardwareVersion, PlatformPin};
 use novacron_protocol::{HostId, LogIndex, VmId};
 
 use super::check_feasible;
@@ -20,6 +20,8 @@ impl Transaction<'_> {
             return;
         }
         let Some(pin) = platform::baseline(self, &vm.spec, host) else { return };
+        // A clone has the devices of its source.
+        let pin = with_hardware_of(vm.source().and_then(|id| self.vm(id)).unwrap_or(vm), pin);
         if let Some(old) = &vm.status.pin {
             let message = format!("{vm} pinned to {pin}, because {host} cannot provide {old}");
             self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
@@ -75,9 +77,21 @@ impl Transaction<'_> {
             }
             _ => fresh(),
         };
-        set_pin(edited, pin);
+        set_pin(edited, pin.map(|pin| with_hardware_of(before, pin)));
         Ok(())
     }
+}
+
+/// Limits `pin` to the hardware version that `vm` has, because only a repin may add devices to an
+/// installed guest.
+fn with_hardware_of(vm: &Vm, pin: PlatformPin) -> PlatformPin {
+    let kept = match (&vm.status.pin, vm.spec.image) {
+        (Some(old), _) => old.hardware_version,
+        // Only an adopted domain has no image.
+        (None, None) => HardwareVersion::V1,
+        (None, Some(_)) => return pin,
+    };
+    PlatformPin { hardware_version: kept.min(pin.hardware_version), ..pin }
 }
 
 /// Replaces the pin of `vm`. Call this before each increase of its `hardware_revision`, which would

@@ -1,0 +1,50 @@
+//! Resolves the cache mode `auto` of a disk.
+
+use std::path::Path;
+
+use novacron_protocol::Name;
+use novacron_protocol::vm::{DesiredVm, DiskCache, HardwareVersion};
+use rustix::fs::{Mode, OFlags};
+
+use super::VmFiles;
+use super::metadata::POOLS;
+use crate::disk::StorageResult;
+use crate::storage::images::ImageStore;
+use crate::storage::pools::token_key;
+
+impl VmFiles {
+    /// Returns the mode for a disk of `vm` in `pool` whose spec says `wanted`.
+    ///
+    /// Direct I/O is preferred: the guest has a page cache of its own, and the host's would hold the
+    /// same data in memory that the scheduler gives to other guests. Ceph bypasses the page cache in
+    /// any mode, and `writeback` lets its client merge small writes.
+    pub(super) fn cache_mode(
+        &self,
+        vm: &DesiredVm,
+        images: &ImageStore,
+        pool: Option<&Name>,
+        wanted: DiskCache,
+    ) -> StorageResult<DiskCache> {
+        if let Some(set) =
+            [wanted, self.dirs.cache(pool)].into_iter().find(|mode| *mode != DiskCache::Auto)
+        {
+            return Ok(set);
+        }
+        if vm.hardware_version() < HardwareVersion::V2 {
+            return Ok(DiskCache::Writeback);
+        }
+        // The disk may not exist yet, so test another file on its file system.
+        let neighbour = match pool {
+            Some(_) => self.dirs.disk(pool, token_key())?.location(),
+            None => self.of(vm.id).join(POOLS).into(),
+        };
+        // QEMU opens a backing image in the mode of its overlay.
+        let is_direct = neighbour.file().is_some_and(allows_direct_io)
+            && vm.boot_disk().is_none_or(|image| allows_direct_io(&images.path(image.digest)));
+        Ok(if is_direct { DiskCache::None } else { DiskCache::Writeback })
+    }
+}
+
+fn allows_direct_io(file: &Path) -> bool {
+    rustix::fs::open(file, OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty()).is_ok()
+}
