@@ -119,6 +119,9 @@ pub struct HostPlatform {
     pub cpu_features: CpuFeatures,
     /// Machine types, newest first.
     pub machines: Vec<LocalName>,
+    /// The machine types that a later QEMU will remove.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deprecated_machines: Vec<LocalName>,
     /// The versioned machine type that each alias, such as `q35`, stands for.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
     pub machine_aliases: BTreeMap<LocalName, LocalName>,

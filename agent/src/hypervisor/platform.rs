@@ -89,6 +89,9 @@ fn read_machines(capabilities: Node<'_, '_>, platform: &mut HostPlatform) {
     let native = tagged(capabilities, "arch").filter(|it| it.attribute("name") == Some(ARCH));
     for machine in native.flat_map(|arch| tagged(arch, "machine")) {
         let Some(Ok(name)) = machine.text().map(str::parse::<LocalName>) else { continue };
+        if machine.attribute("deprecated") == Some("yes") {
+            platform.deprecated_machines.push(name.clone());
+        }
         match machine.attribute("canonical").map(str::parse::<LocalName>) {
             None => platform.machines.push(name),
             Some(Ok(version)) if platform.machine_aliases.len() < MACHINE_ALIASES_MAX => {
@@ -104,6 +107,7 @@ fn read_machines(capabilities: Node<'_, '_>, platform: &mut HostPlatform) {
     });
     platform.machines.dedup();
     platform.machines.truncate(PLATFORM_NAMES_MAX);
+    platform.deprecated_machines.truncate(PLATFORM_NAMES_MAX);
 }
 
 /// Inspects the variable template that libvirt would choose for a Secure Boot VM: that of the first

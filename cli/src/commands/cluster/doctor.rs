@@ -26,7 +26,7 @@ use crate::invocation::Invocation;
 use checks::DoctorReport;
 
 pub(crate) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
- the\nleader, members, hosts, VMs, images, schedules and backups. Exits with status 1 if a check fails.";
+ the\nleader, members, hosts and their versions, VMs, networks, images, schedules and backups.\nExits with status 1 if a check fails.";
 
 /// Short retry timeout, so that diagnosing an unhealthy cluster stays fast.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -83,6 +83,10 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
     }
     if let Some(vms) = list_stale::<VmView>(&client, "vms", report) {
         report.push(doctor::vms(&vms));
+        report.extend(doctor::machine_types(&vms, hosts.as_deref().unwrap_or_default()));
+    }
+    if let Ok(networks) = client.list("/networks?consistency=stale") {
+        report.extend(doctor::networks(&networks.view));
     }
     if let Ok(ha) = client.get::<HaView>("/ha?consistency=stale") {
         report.push(doctor::ha(&ha.view));

@@ -18,6 +18,7 @@ use novacron_protocol::api::cluster::doctor::{self, DoctorView};
 use novacron_protocol::api::cluster::{ClusterView, ProtocolVersions};
 use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::network::NetworkSpec;
 use novacron_protocol::version::SUPPORTED;
 
 use super::view;
@@ -68,14 +69,23 @@ fn doctor_view(ctx: &RequestContext, state: &State) -> Result<DoctorView, ApiErr
         let members = state.members().map(|it| MemberSpec::view(&ctx.api, state, it));
         findings.extend(doctor::members(&members.collect::<Vec<_>>()));
     }
+    let mut hosts = Vec::new();
     if may_read(AccessKind::Hosts) {
-        let hosts: Vec<_> = state.hosts().map(|host| view::host(state, host)).collect();
+        hosts.extend(state.hosts().map(|host| view::host(state, host)));
         findings.extend(doctor::hosts(&hosts));
         findings.push(doctor::releases("this member", &[&cluster], &hosts));
     }
     if may_read(AccessKind::Vms) {
         let vms: Vec<_> = state.vms().map(|vm| view::vm(state, vm)).collect();
         findings.push(doctor::vms(&vms));
+        findings.extend(doctor::machine_types(&vms, &hosts));
+    }
+    if may_read(AccessKind::Networks) {
+        let networks = state
+            .store::<NetworkSpec>()
+            .iter()
+            .map(|network| NetworkSpec::view(&ctx.api, state, network));
+        findings.extend(doctor::networks(&networks.collect::<Vec<_>>()));
     }
     if may_read(AccessKind::Ha) {
         findings.push(doctor::ha(&view::ha(state)));

@@ -1,6 +1,6 @@
 //! The health checks behind `GET /cluster/doctor` and `novacron doctor`. They perform no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -9,14 +9,19 @@ use crate::api::ha::HaView;
 use crate::api::host::HostView;
 use crate::api::image::ImageView;
 use crate::api::member::{MemberRole, MemberView};
-use crate::api::vm::{VmStatus, VmView};
+use crate::api::vm::{ObservedView, VmStatus, VmView};
 use crate::backup::catalog::BackupState;
 use crate::backup::schedule::ScheduleView;
 use crate::backup::view::BackupView;
 use crate::host::Connectivity;
+use crate::network::NetworkView;
+use crate::vm::TargetState;
 
 /// Maximum number of resource names in one finding.
 const NAMES_MAX: usize = 5;
+/// The release series in `docs/reference/support.md`.
+const TESTED_SERIES: [(&str, [&str; 3]); 2] =
+    [("QEMU", ["7.2", "10.0", "11.1"]), ("libvirt", ["9.0", "11.3", "12.8"])];
 
 /// Response to `GET /cluster/doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -185,7 +190,64 @@ pub fn hosts(hosts: &[HostView]) -> Vec<Finding> {
         findings.push(Finding::warn("hosts", text, "`novacron host uncordon NAME`"));
     }
     findings.extend(hosts.iter().flat_map(cloud_host));
+    findings.extend(untested_versions(hosts));
     findings
+}
+
+/// Reports the versions of QEMU and libvirt with which NovaCron has not been tested.
+fn untested_versions(hosts: &[HostView]) -> impl Iterator<Item = Finding> {
+    let mut users: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for host in hosts {
+        for version in untested_in(host.hypervisor.as_deref().unwrap_or_default()) {
+            users.entry(version).or_default().push(host.meta.name.to_string());
+        }
+    }
+    users.into_iter().map(|(version, hosts)| {
+        let text = format!("{version} is untested, and runs on {}", names(hosts));
+        let tested = TESTED_SERIES.map(|(program, all)| format!("{program} {}", all.join(", ")));
+        Finding::warn("versions", text, format!("NovaCron is tested with {}", tested.join(" and ")))
+    })
+}
+
+/// Lists the untested programs in a description such as `QEMU 7.2.0 via libvirt 9.0.0 (kvm)`.
+fn untested_in(hypervisor: &str) -> Vec<String> {
+    let words: Vec<&str> = hypervisor.split(' ').collect();
+    let ["QEMU", qemu, "via", "libvirt", libvirt, ..] = words[..] else { return Vec::new() };
+    let untested = |((program, tested), version): ((&str, [&str; 3]), &str)| {
+        let (series, _) = version.rsplit_once('.')?;
+        (!tested.contains(&series)).then(|| format!("{program} {version}"))
+    };
+    TESTED_SERIES.into_iter().zip([qemu, libvirt]).filter_map(untested).collect()
+}
+
+/// Reports the VMs whose machine type is deprecated or missing on their host.
+pub fn machine_types(vms: &[VmView], hosts: &[HostView]) -> Option<Finding> {
+    let platforms: BTreeMap<_, _> =
+        hosts.iter().filter_map(|host| Some((host.meta.id, host.platform.as_ref()?))).collect();
+    let describe = |vm: &VmView| {
+        let (machine, offer) = (&vm.pin.as_ref()?.machine, platforms.get(&vm.host.as_ref()?.id)?);
+        (offer.deprecated_machines.contains(machine) || !offer.machines.contains(machine))
+            .then(|| format!("{} ({machine})", vm.meta.name))
+    };
+    let outdated: Vec<String> = vms.iter().filter_map(describe).collect();
+    (!outdated.is_empty()).then(|| {
+        let text = format!("QEMU has deprecated or removed the machine type of {}", names(outdated));
+        let hint = "remove any version from the VM's `machine`, run `novacron vm repin NAME`, and restart it";
+        Finding::warn("versions", text, hint)
+    })
+}
+
+/// Reports the networks that a host cannot set up.
+pub fn networks(networks: &[NetworkView]) -> Vec<Finding> {
+    let finding = |NetworkView { meta, status, .. }: &NetworkView| {
+        let (name, first) = (&meta.name, status.failures.first()?);
+        let text = format!(
+            "network {name} has failed on {} host(s); {}: {}",
+            status.hosts_failed, first.host, first.error
+        );
+        Some(Finding::fail("networks", text, Some(&format!("run `novacron network show {name}`"))))
+    };
+    networks.iter().filter_map(finding).collect()
 }
 
 /// Checks that a cloud host can use its account, and that each of its instances has a VM.
@@ -206,7 +268,7 @@ fn cloud_host(host: &HostView) -> Vec<Finding> {
     findings
 }
 
-/// Checks for VMs that have failed or have not been assigned a host.
+/// Checks for VMs that have failed, are kept from running or have not been assigned a host.
 pub fn vms(vms: &[VmView]) -> Finding {
     let in_state = |state: VmStatus| -> Vec<String> {
         vms.iter().filter(|vm| vm.state == state).map(|vm| vm.meta.name.to_string()).collect()
@@ -214,6 +276,25 @@ pub fn vms(vms: &[VmView]) -> Finding {
     let (failed, pending) = (in_state(VmStatus::Failed), in_state(VmStatus::Pending));
     if let Some(first) = failed.first().cloned() {
         let text = format!("{} of {} VMs have failed: {}", failed.len(), vms.len(), names(failed));
+        return Finding::fail(
+            "vms",
+            text,
+            Some(&format!("run `novacron vm show {first}` for the reason")),
+        );
+    }
+    let is_blocked = |vm: &&VmView| {
+        vm.target == TargetState::Running
+            && vm.state != VmStatus::Running
+            && matches!(vm.observed, ObservedView::Known { reason: Some(_), .. })
+    };
+    let blocked = Vec::from_iter(vms.iter().filter(is_blocked).map(|vm| vm.meta.name.to_string()));
+    if let Some(first) = blocked.first().cloned() {
+        let text = format!(
+            "{} of {} VMs should run but do not: {}",
+            blocked.len(),
+            vms.len(),
+            names(blocked)
+        );
         return Finding::warn(
             "vms",
             text,
@@ -303,6 +384,13 @@ pub fn releases(program: &str, clusters: &[&ClusterView], hosts: &[HostView]) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn untested_release_series_are_named() {
+        assert_eq!(untested_in("QEMU 10.0.13 via libvirt 11.30.0 (kvm)"), ["libvirt 11.30.0"]);
+        assert_eq!(untested_in("QEMU 8.2.2 via libvirt 9.0.0 (tcg)"), ["QEMU 8.2.2"]);
+        assert!(untested_in("simulated").is_empty());
+    }
 
     #[test]
     fn long_lists_of_names_are_cut() {
