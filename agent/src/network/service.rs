@@ -19,7 +19,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
 use super::config::NetworkConfig;
-use super::linux::LinuxBackend;
+use super::linux::{LinuxBackend, self_test};
 use super::reconciler::{NetworkReconciler, ServiceStatus};
 use crate::files;
 
@@ -34,12 +34,15 @@ const MESSAGE_BYTES_MAX: u64 = 64 << 20;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A request from the agent. The response is always a [`ServiceStatus`].
+/// A request from the agent. The response is a [`ServiceStatus`], except to a self-test, whose
+/// response is its error message, if any.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ServiceRequest {
     SetDesired(Box<NetworkConfig>),
     BeginTrial,
     Confirm,
+    BeginSelfTest,
+    EndSelfTest,
 }
 
 /// Runs the service until `stop` completes.
@@ -81,6 +84,15 @@ pub async fn run(data_dir: &Path, stop: impl Future<Output = ()>) -> io::Result<
             Ok(ServiceRequest::SetDesired(config)) => reconciler.set_desired(*config),
             Ok(ServiceRequest::BeginTrial) => reconciler.begin_trial(clock::since_boot),
             Ok(ServiceRequest::Confirm) => reconciler.confirm(),
+            Ok(request @ (ServiceRequest::BeginSelfTest | ServiceRequest::EndSelfTest)) => {
+                let result = match request {
+                    ServiceRequest::BeginSelfTest => self_test::begin(&dir),
+                    _ => self_test::end(),
+                };
+                let error = result.err().map(|error| error.to_string());
+                let _ = within(TRANSFER_TIMEOUT, send(&mut stream, &error)).await;
+                continue;
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot read the agent's request");
                 continue;
@@ -104,6 +116,28 @@ pub async fn run(data_dir: &Path, stop: impl Future<Output = ()>) -> io::Result<
 
 /// Sends `request` to the service at `socket`.
 pub(super) async fn call(socket: &Path, request: &ServiceRequest) -> io::Result<ServiceStatus> {
+    exchange(socket, request).await
+}
+
+/// Has the service of `data_dir` set up a test network, and runs `test` with the name of its bridge.
+/// Blocks. Returns `None` if the service has never run.
+pub(crate) fn with_test_network(
+    data_dir: &Path,
+    test: impl FnOnce(&str) -> io::Result<()>,
+) -> Option<io::Result<()>> {
+    let socket = data_dir.join(DIR).join(SOCKET);
+    let request = |request| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let error: Option<String> = runtime.block_on(exchange(&socket, &request))?;
+        error.map_or(Ok(()), |error| Err(io::Error::other(error)))
+    };
+    socket.exists().then(|| {
+        let tested = request(ServiceRequest::BeginSelfTest).and_then(|()| test(self_test::BRIDGE));
+        tested.and(request(ServiceRequest::EndSelfTest))
+    })
+}
+
+async fn exchange<T: DeserializeOwned>(socket: &Path, request: &ServiceRequest) -> io::Result<T> {
     within(CALL_TIMEOUT, async {
         let mut stream = UnixStream::connect(socket).await?;
         send(&mut stream, request).await?;

@@ -1,7 +1,8 @@
 //! `novacron-agent check`: tests whether this machine can run VMs with its configuration.
 //!
 //! File modes and AppArmor profiles do not show reliably what QEMU may open, so the check starts a
-//! transient guest with a disk in each storage directory. It is safe on a host that runs VMs.
+//! transient guest with a disk in each storage directory, on a network of the running network service,
+//! and with huge pages if the host has any. It is safe on a host that runs VMs.
 
 use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -14,7 +15,7 @@ use std::{fmt, io};
 
 use novacron_protocol::VmId;
 use novacron_protocol::host::{HostPlatform, SecureBootKeys};
-use novacron_protocol::vm::LocalName;
+use novacron_protocol::vm::{HardwareVersion, LocalName, Nic, NicModel};
 use rustix::fs::Access;
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -22,11 +23,12 @@ use uuid::Uuid;
 use crate::config::Config;
 use crate::disk::DiskLocation;
 use crate::files::{self, DIR_MODE};
+use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::migrations::MigrationDriver as _;
 use crate::hypervisor::{
-    Acceleration, DomainDisk, DomainSpec, Hypervisor as _, Libvirt, NicLink, simulated,
+    Acceleration, DomainDisk, DomainNic, DomainSpec, Hypervisor as _, Libvirt, NicLink, simulated,
 };
-use crate::network::command;
+use crate::network::service;
 use crate::runtime::admin_socket;
 
 /// The result of one check.
@@ -73,7 +75,8 @@ pub fn run(config: &Config, pools: &[PathBuf]) -> Vec<HostFinding> {
     if config.acceleration != Acceleration::Tcg {
         findings.push(kvm(&libvirt));
     }
-    findings.push(network_programs());
+    findings.push(network(&libvirt, config));
+    findings.extend(hugepages(&libvirt, config));
     findings.extend(config.bridge.as_ref().map(|name| default_bridge(&libvirt, name)));
     let mut dirs = vec![config.vms_dir()];
     dirs.extend(pools.iter().flat_map(std::path::absolute));
@@ -135,12 +138,57 @@ fn kvm(libvirt: &Libvirt) -> HostFinding {
     HostFinding::recommend("KVM", result, hint)
 }
 
-fn network_programs() -> HostFinding {
-    let programs = [("ip", "-V"), ("nft", "--version"), ("dnsmasq", "--version")];
-    let result =
-        programs.into_iter().try_for_each(|(it, flag)| command::run(it, &[flag]).map(drop));
-    let hint = "managed networks need the packages iproute2, nftables and dnsmasq-base";
-    HostFinding::recommend("network", result.map(|()| "ip, nft and dnsmasq are installed"), hint)
+fn network(libvirt: &Libvirt, config: &Config) -> HostFinding {
+    let run_guest = |bridge: &str| {
+        let mut spec = test_guest();
+        let link = NicLink::Bridge(bridge.parse().map_err(io::Error::other)?);
+        let mac = Nic::default().mac_address(spec.vm, 0);
+        spec.nics.push(DomainNic {
+            mac,
+            link,
+            vlan: None,
+            model: NicModel::Virtio,
+            pci_slot: None,
+        });
+        libvirt.try_run(&spec).map_err(io::Error::other)
+    };
+    let Some(result) = service::with_test_network(&config.data_dir, run_guest) else {
+        let missing = Err::<&str, _>("the network service has not been started");
+        return HostFinding::recommend(
+            "network",
+            missing,
+            "managed networks need novacron-network",
+        );
+    };
+    let result = result
+        .map(|()| "the network service started DHCP on a test bridge, and a guest ran on it")
+        .map_err(|error| format!("cannot run a guest on a test network: {error}"));
+    HostFinding::require("network", result, "see `systemctl status novacron-network`")
+}
+
+/// Runs a guest on the smallest huge pages that are free. Returns `None` if there are none.
+fn hugepages(libvirt: &Libvirt, config: &Config) -> Option<HostFinding> {
+    let (topology, mut spec) = (config.topology().ok()?, test_guest());
+    let mut pools =
+        topology.nodes.iter().flat_map(|node| node.hugepages.keys().map(move |size| (node, *size)));
+    let (node, size) = pools.find(|(node, size)| {
+        let (id, page_bytes) = (node.id, size.bytes().0);
+        let pool =
+            format!("/sys/devices/system/node/node{id}/hugepages/hugepages-{}kB", page_bytes >> 10);
+        let free = fs::read_to_string(pool + "/free_hugepages").unwrap_or_default();
+        free.trim().parse().is_ok_and(|pages: u64| pages * page_bytes >= spec.memory.0)
+    })?;
+    spec.memory = spec.memory.max(size.bytes());
+    let cpus = topology.nodes.iter().flat_map(|node| node.shared_cpus.cpus()).collect();
+    spec.binding = HostBinding {
+        shared_cpus: None,
+        vcpus: vec![cpus],
+        nodes: vec![node.id],
+        hugepages: Some(size),
+    };
+    let result = libvirt.try_run(&spec).map(|()| "a test guest ran");
+    let hint = "if AppArmor denied it, run `dpkg-reconfigure novacron-agent`";
+    Some(HostFinding::require("hugepages", result, hint))
 }
 
 fn default_bridge(libvirt: &Libvirt, name: &LocalName) -> HostFinding {
@@ -219,7 +267,10 @@ fn sandbox(dirs: &[PathBuf]) -> Option<HostFinding> {
 }
 
 fn test_guest() -> DomainSpec {
-    DomainSpec::probe(VmId::from_uuid(Uuid::new_v4()))
+    DomainSpec {
+        hardware_version: HardwareVersion::V2,
+        ..DomainSpec::probe(VmId::from_uuid(Uuid::new_v4()))
+    }
 }
 
 fn scratch_dir(parent: &Path) -> io::Result<TempDir> {

@@ -71,6 +71,22 @@ impl DhcpServers {
         start()
     }
 
+    /// Starts a server on `bridge` and stops it again. It knows no guest, so it would answer none.
+    pub(super) fn try_run(&self, bridge: &str) -> Result<(), NetworkError> {
+        // The number of a network fits in 24 bits.
+        let number = u32::MAX;
+        let [conf, _, pid] = self.files(number);
+        let own = format!(
+            "pid-file=\"{}\"\ninterface={bridge}\ndhcp-range=192.0.2.0,static\n",
+            pid.display()
+        );
+        update(&conf, &(own + COMMON_OPTIONS))?;
+        let started = run("dnsmasq", &[&self.argument(number)]);
+        self.stop(number);
+        self.files(number).iter().try_for_each(|file| files::remove(file))?;
+        started.map(drop)
+    }
+
     /// Stops the servers that `config` does not need, and deletes their files.
     pub(super) fn remove_stale(&self, config: &NetworkConfig) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {

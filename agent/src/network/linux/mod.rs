@@ -5,6 +5,7 @@ mod dnsmasq;
 mod iproute;
 mod links;
 mod nat;
+pub(crate) mod self_test;
 
 use std::path::Path;
 
