@@ -6,7 +6,7 @@ set -euo pipefail
 CARGO=${CARGO:-cargo}
 
 if ! timeout 60 "$CARGO" deny --log-level off fetch db >/dev/null 2>&1; then
-    echo "advisories: the RustSec database cannot be reached; not checked" >&2
+    echo "1 check skipped: the RustSec database cannot be reached; run 'make advisories' online" >&2
     exit 0
 fi
 exec "$CARGO" deny --log-level error check --disable-fetch advisories

@@ -471,10 +471,6 @@ mod tests {
 
     #[test]
     fn an_overlay_is_made_once_and_never_replaced() {
-        if Command::new("qemu-img").arg("--version").output().is_err() {
-            eprintln!("skipped: qemu-img is not installed");
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let (base, disk) = (dir.path().join("base"), dir.path().join("disk.qcow2"));
         fs::write(&base, vec![7; 1 << 20]).unwrap();

@@ -84,10 +84,6 @@ mod tests {
 
     #[tokio::test]
     async fn root_without_capabilities_can_write_to_a_socket_of_qemu() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can give a socket to another user");
-            return;
-        }
         let parent = tempfile::tempdir().unwrap();
         let dir = SocketDir::create_in(parent.path(), 1).unwrap();
         let path = dir.socket(MigrationSocket::Disks);

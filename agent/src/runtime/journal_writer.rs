@@ -120,12 +120,13 @@ mod tests {
     struct SmallDisk(tempfile::TempDir);
 
     impl SmallDisk {
-        /// Mounts a 32 MiB tmpfs, or returns `None` if the test lacks permission to mount.
-        fn mount() -> Option<Self> {
+        /// Mounts a 32 MiB tmpfs.
+        fn mount() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let mut mount = Command::new("mount");
             mount.args(["-t", "tmpfs", "-o", "size=32m", "tmpfs"]).arg(dir.path());
-            mount.output().is_ok_and(|done| done.status.success()).then_some(Self(dir))
+            assert!(mount.status().unwrap().success(), "cannot mount a tmpfs");
+            Self(dir)
         }
 
         /// Fills the file system, as a guest would.
@@ -147,10 +148,7 @@ mod tests {
 
     #[test]
     fn journal_stays_writable_on_a_full_disk() {
-        let Some(disk) = SmallDisk::mount() else {
-            eprintln!("skipped: cannot mount a tmpfs");
-            return;
-        };
+        let disk = SmallDisk::mount();
         let dir = disk.0.path().join("journal");
         let ballast = |dir: &Path| fs::metadata(dir.join("ballast")).unwrap().len();
         let (journal, _) = JournalStore::open(&dir, |_| true).unwrap();

@@ -323,9 +323,7 @@ mod tests {
     }
 
     impl CopyFixture {
-        /// Creates the test fixture, or returns `None` if `qemu-img` is not installed.
-        fn new() -> Option<Self> {
-            Command::new("qemu-img").arg("--version").output().ok()?;
+        fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let node = dir.path().join("node.xml");
             fs::write(&node, "<node/>").unwrap();
@@ -345,7 +343,7 @@ mod tests {
             fs::write(&raw, vec![7; 1 << 20]).unwrap();
             fs::create_dir(disks.disk(0).parent().unwrap()).unwrap();
             disks.convert(&raw, "qcow2", &disks.disk(0));
-            Some(disks)
+            disks
         }
 
         fn disk(&self, at: usize) -> std::path::PathBuf {
@@ -380,7 +378,7 @@ mod tests {
 
     #[test]
     fn clone_is_complete_and_never_overwrites_a_disk() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let files = &disks.copier.vms;
         files.save_nvram(disks.vms[0].id, b"boot from its disk").unwrap();
         assert_eq!(disks.copy(), Ok(TaskOutcome::Done));
@@ -395,7 +393,7 @@ mod tests {
 
     #[test]
     fn interrupted_clone_restarts() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let [source, vm] = &disks.vms;
         disks.copier.vms.mark_copying(vm.id, source.id).unwrap();
         fs::write(disks.disk(1), "half a disk").unwrap();
@@ -406,7 +404,7 @@ mod tests {
 
     #[test]
     fn failed_clone_cleans_up_and_reports_the_cause() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         fs::write(disks.disk(0), vec![0; 1 << 20]).unwrap();
         let failed = disks.copy();
         assert!(matches!(&failed, Err(StorageError::Refused(_))), "{failed:?}");
@@ -418,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_copy_waits_for_a_disk_that_its_source_does_not_have_yet() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         fs::remove_file(disks.disk(0)).unwrap();
         assert!(matches!(disks.copy(), Err(StorageError::Unavailable(_))));
         assert!(!disks.disk(1).exists(), "an empty disk would be mistaken for a finished clone");
@@ -426,7 +424,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_does_not_fit_is_refused_before_it_fills_the_file_system() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let [source, vm] = &disks.vms;
         let copies = disks.copier.vms.copies(vm, source.id, &disks.copier.images).unwrap();
         assert_eq!(check_free_space(&copies, |_| Ok(8 << 20)), Ok(()));
@@ -436,7 +434,7 @@ mod tests {
 
     #[test]
     fn replication_copy_is_removed_while_vm_is_held() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let (copier, vm) = (&disks.copier, &disks.vms[0]);
         let point_in_time =
             copier.take_replication_copy(vm, None, Clock::start(), &CancellationToken::new());
@@ -453,7 +451,7 @@ mod tests {
 
     #[test]
     fn patch_has_only_the_changes_including_discards() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let take = |parent| {
             let (vm, token) = (&disks.vms[0], CancellationToken::new());
             disks.copier.take_replication_copy(vm, parent, Clock::start(), &token).unwrap().unwrap()
@@ -486,7 +484,7 @@ mod tests {
         use capture::{CaptureError, Tracking};
         use novacron_repository::DiskSource as _;
 
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let (copier, vm, token) = (&disks.copier, &disks.vms[0], CancellationToken::new());
         let claim = copier.claims.copy(vm.id, &token).unwrap();
         let point = novacron_protocol::ObjectId::from_uuid(uuid::Uuid::nil());
@@ -505,7 +503,7 @@ mod tests {
 
     #[test]
     fn replaced_disk_is_detected_even_if_older() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let mut vm = disks.vms[0].clone();
         let mut second = vm.spec.disks[0].clone();
         second.name = "second".parse().unwrap();
@@ -524,7 +522,7 @@ mod tests {
 
     #[test]
     fn start_waits_for_clone() {
-        let Some(disks) = CopyFixture::new() else { return };
+        let disks = CopyFixture::new();
         let [source, _] = &disks.vms;
         disks.copier.hold_to_start(source.id).unwrap();
         let _claim = disks.copier.claims.clone_from(source.id).unwrap();

@@ -352,10 +352,6 @@ mod tests {
 
     #[test]
     fn volume_can_be_created_grown_attached_and_detached() {
-        if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
-            eprintln!("skipped: qemu-img is not installed");
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path());
         let all = volumes.watch();

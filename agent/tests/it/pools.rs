@@ -24,8 +24,8 @@ struct Hung {
 }
 
 impl Hung {
-    /// Mounts a hung file system on `dir`. Returns `None` if mounting is not permitted.
-    fn mount(dir: &Path) -> Option<Self> {
+    /// Mounts a hung file system on `dir`.
+    fn mount(dir: &Path) -> Self {
         std::fs::create_dir(dir).unwrap();
         let mounted = File::options().read(true).write(true).open("/dev/fuse").and_then(|server| {
             let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", server.as_raw_fd());
@@ -33,8 +33,7 @@ impl Hung {
             mount("hung", dir, "fuse", MountFlags::empty(), options.as_c_str())?;
             Ok(server)
         });
-        let server = mounted.inspect_err(|error| eprintln!("skipped: cannot mount FUSE: {error}"));
-        Some(Self { dir: dir.to_owned(), _server: server.ok()? })
+        Self { dir: dir.to_owned(), _server: mounted.expect("mount FUSE") }
     }
 }
 
@@ -57,7 +56,7 @@ fn pools(dir: &Path) -> Vec<DesiredPool> {
 async fn hung_pool_is_withheld_until_it_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let nfs = dir.path().join("nfs");
-    let Some(hung) = Hung::mount(&nfs) else { return };
+    let hung = Hung::mount(&nfs);
     let member = Member::start();
     let config = config(dir.path(), "sim://");
     enrol(&config, &member).await;
@@ -98,7 +97,7 @@ async fn only_vms_with_disks_in_a_pool_that_hangs_wait_for_it() {
     open().record_bases(&remote).await.unwrap();
     let there = dir.path().join("away");
     std::fs::rename(&nfs, &there).unwrap();
-    let Some(hung) = Hung::mount(&nfs) else { return };
+    let hung = Hung::mount(&nfs);
 
     let vms = open();
     vms.record_bases(&local).await.unwrap();

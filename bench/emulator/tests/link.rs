@@ -2,7 +2,6 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -18,12 +17,8 @@ const NO_PACKETS: [u8; 0] = [];
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// Whether the calling test should continue in this process. The test needs root. Without root,
-/// this function reruns it in a child process under sudo, or skips it, and returns false.
+/// this function reruns it in a child process under sudo, and returns false.
 fn runs_here() -> bool {
-    if !Path::new("/dev/net/tun").exists() {
-        eprintln!("skipped: /dev/net/tun is missing");
-        return false;
-    }
     acquire_for_test().expect("run the test as root") == Privilege::Root
 }
 

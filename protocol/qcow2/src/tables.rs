@@ -178,10 +178,6 @@ mod tests {
 
     #[test]
     fn qemu_images_pass_unless_truncated() {
-        if Command::new("qemu-img").arg("--version").output().is_err() {
-            eprintln!("skipped: qemu-img is not installed");
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let (raw, disk) = (dir.path().join("raw"), dir.path().join("disk"));
         // Build a raw disk from zeros, pseudo-random bytes and a compressible run of one byte. Its

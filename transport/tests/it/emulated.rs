@@ -4,7 +4,6 @@
 //! Skipped without root and `/dev/net/tun`.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,16 +37,10 @@ enum SessionKind {
     Bulk,
 }
 
-/// Runs `test` on an emulated link, or skips it if the machine cannot provide one.
+/// Runs `test` on an emulated link.
 fn on_a_link(kind: SessionKind, test: impl AsyncFnOnce(&mut EmulatedPair)) {
-    if !Path::new("/dev/net/tun").exists() {
-        eprintln!("skipped: there is no /dev/net/tun");
+    if acquire_for_test().expect("run the test as root") == Privilege::Delegated {
         return;
-    }
-    match acquire_for_test() {
-        Ok(Privilege::Root) => {}
-        Ok(Privilege::Delegated) => return,
-        Err(error) => return eprintln!("skipped: {error:#}"),
     }
     let runtimes = Runtime::new().unwrap().block_on(async {
         let mut harness = EmulatedPair::new(kind).await;

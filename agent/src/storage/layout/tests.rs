@@ -60,10 +60,6 @@ fn disk_of_a_stopped_vm_keeps_its_new_size_when_detached() {
 
 #[test]
 fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
-    if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
-        eprintln!("skipped: qemu-img is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let vms = vm_files(dir.path());
     let volumes = vms.volumes().watch();

@@ -272,10 +272,7 @@ fn full_disk_keeps_the_newest_rows() {
     let disk = SmallDisk(tempdir().unwrap());
     let mut mount = Command::new("mount");
     mount.args(["-t", "tmpfs", "-o", "size=64k", "tmpfs"]).arg(disk.0.path());
-    if !mount.output().is_ok_and(|done| done.status.success()) {
-        eprintln!("skipped: cannot mount a tmpfs");
-        return;
-    }
+    assert!(mount.status().unwrap().success(), "cannot mount a tmpfs");
     let store = open(&disk.0);
     for index in 0..2_000 {
         while let Err(error) = store.append(A, Tier::Raw, &row(index)) {
