@@ -129,6 +129,7 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     let Some(platform) = &inventory.platform else { return Ok(()) };
     check_count("CPU models", platform.cpu_models.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine types", platform.machines.len(), PLATFORM_NAMES_MAX)?;
+    check_count("deprecated machines", platform.deprecated_machines.len(), PLATFORM_NAMES_MAX)?;
     check_count("machine aliases", platform.machine_aliases.len(), MACHINE_ALIASES_MAX)
 }
 
@@ -301,6 +302,7 @@ mod tests {
         let platform = Arc::new(HostPlatform {
             cpu_models: local(PLATFORM_NAMES_MAX).collect(),
             machines: local(PLATFORM_NAMES_MAX).collect(),
+            deprecated_machines: local(PLATFORM_NAMES_MAX).collect(),
             machine_aliases: local(MACHINE_ALIASES_MAX).map(|it| (it.clone(), it)).collect(),
             ..HostPlatform::default()
         });
