@@ -18,6 +18,9 @@
 #   packaging/setup.sh ansible    SSH and Python, for the Ansible role's test
 #   packaging/setup.sh terraform  protoc, for building the Terraform provider
 #   packaging/setup.sh automation tools for the tests with OpenTofu and Ansible's inventory
+#   packaging/setup.sh hosts      tools that install and run stock hosts, and their storage servers
+#   packaging/setup.sh versions   mmdebstrap, which installs other releases of libvirt and QEMU
+#   packaging/setup.sh fio        fio, for the disk benchmark
 #   packaging/setup.sh hbal       Ganeti's balancer, for the scheduler's benchmark
 #   packaging/setup.sh backup-peers   restic and borg, for the backup benchmark
 #   packaging/setup.sh integrations   pebble, and the installers of other third-party test programs
@@ -30,8 +33,9 @@ LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-cli
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack busybox-static cpio gzip iproute2 util-linux procps"
 TEST="e2fsprogs fdisk mtools ntfs-3g xfsprogs
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack fakeroot minisign"
-INTEGRATIONS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd qemu-block-extra
-              curl lvm2 pebble python3-venv rsyslog"
+STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"
+HOSTS="$STORAGE_SERVERS minisign mmdebstrap mtools nbdkit openssh-client python3-pytest syslinux"
+INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra curl lvm2 pebble python3-venv rsyslog"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
@@ -202,9 +206,12 @@ for mode in $MODES; do
     ansible) packages="$packages iproute2 openssh-client procps python3-venv" ;;
     terraform) packages="$packages gcc libc6-dev libprotobuf-dev protobuf-compiler" ;;
     automation) packages="$packages $LAB openssl python3-venv" ;;
+    hosts) packages="$packages $HOSTS" ;;
+    versions) packages="$packages mmdebstrap" ;;
+    fio) packages="$packages fio" ;;
     hbal) packages="$packages ganeti-htools" ;;
     tools | coverage) ;;
-    *) die "unknown mode '$mode': build, lab, test, dashboard, browser, check, package, release, publish, pipeline, coverage, fuzz, debian, kubernetes, ansible, terraform, automation, hbal, backup-peers, integrations" ;;
+    *) die "unknown mode '$mode': the top of $0 lists them" ;;
     esac
 done
 

@@ -3,7 +3,6 @@
 # tests/install.sh there. Needs root, debootstrap and systemd-nspawn.
 #
 #   packaging/test-install.sh [URI]     hypervisor URI: qemu:///system (the default), sim://
-#   packaging/test-install.sh --tutorial   runs the commands of docs/tutorial.md instead
 #   packaging/test-install.sh --migration  live-migrates a VM between two containers instead
 #
 # The base system is cached in target/nspawn/base; the packages are those in target/debian.
@@ -15,9 +14,6 @@ ls target/debian/novacron*.deb >/dev/null || { echo "test-install: run packaging
 HOSTS=(h1)
 if [ "${1:-}" = --migration ]; then
     SCRIPT=packaging/tests/migration.sh GUEST=target/lab/guest HOSTS=(h1 h2)
-elif [ "${1:-}" = --tutorial ]; then
-    SCRIPT=tests/scripts/tutorial.sh GUEST=target/lab/debian
-    tests/scripts/debian-guest.sh $GUEST
 else
     SCRIPT=packaging/tests/install.sh GUEST=target/lab/guest
 fi
@@ -31,7 +27,7 @@ prepare() {
     container_create "$@"
     mkdir -p "$root/novacron-test/packages"
     cp target/debian/novacron*.deb "$root/novacron-test/packages"
-    cp docs/tutorial.md packaging/tests/helpers.sh "$root/novacron-test"
+    cp packaging/tests/helpers.sh "$root/novacron-test"
     cp $SCRIPT "$root/novacron-test/run.sh"
     cat >"$root/etc/systemd/system/novacron-test.service" <<UNIT
 [Unit]

@@ -45,20 +45,48 @@ jobs:
             target/coverage/lcov.info
             target/coverage/html
 
-  fuzz:
+  names:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
-    container: rust:1-bookworm
+    timeout-minutes: 5
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: make fuzz FUZZ_SECONDS=300
-      - uses: actions/upload-artifact@v4
-        if: failure()
+      - id: list
+        run: make --silent list-suites >>"$GITHUB_OUTPUT"
+
+  suites:
+    needs: names
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: ${{ fromJSON(needs.names.outputs.suites) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
         with:
-          name: fuzz-crashes
-          path: tests/fuzz/artifacts
+          persist-credentials: false
+          fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make test SUITE=${{ matrix.suite }} FUZZ_SECONDS=300
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: suite-${{ matrix.suite }}
+          path: |
+            target/suites
+            target/lab/failed
+            target/versions/*/failed
+            target/hosts/logs
+            tests/fuzz/artifacts
 
   benchmarks:
     runs-on: ubuntu-24.04

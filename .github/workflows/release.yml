@@ -39,7 +39,7 @@ jobs:
       - run: make release NOVACRON_BIN_DIR=target/programs
         env:
           SIGNING_KEY_TEXT: ${{ secrets.SIGNING_KEY }}
-      - run: make release-test
+      - run: make test SUITE=release PREBUILT=1
       - run: make release-publish
         env:
           GH_TOKEN: ${{ github.token }}

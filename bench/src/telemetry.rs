@@ -84,7 +84,8 @@ fn run_cases(bench: &mut ClusterBench, arguments: &TelemetryArguments, out: &Pat
             agent::run(bench, Duration::from_secs(60))?;
         } else {
             let path = arguments.data.as_deref();
-            let path = path.context("no trace to replay: run `make bench-telemetry DATA=PATH`")?;
+            let path =
+                path.context("no trace to replay: run `make bench NAME=telemetry DATA=PATH`")?;
             compare(bench, case, &UsageTrace::load(path, days)?)?;
         }
         bench.write(out)?;

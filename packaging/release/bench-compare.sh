@@ -2,7 +2,7 @@
 # Runs benchmarks of the previous release and of the working tree in turn, and compares the results.
 #
 #   BASE=REVISION   the revision to compare with
-#   BENCH=fleet     the benchmarks, as in `make bench-fleet QUICK=1`
+#   BENCH=fleet     the benchmarks, as in `make bench NAME=fleet QUICK=1`
 #   RUNS=3          runs of each revision
 #   TOLERANCE=25    allowed regression, in percent
 set -euo pipefail

@@ -1,19 +1,20 @@
 #!/bin/bash
-# Runs `make demo ONCE=1` and `make test` in a Debian 12 container that has only git, curl, a C
+# Runs `make demo ONCE=1` and `make test` in a Debian container that has only git, curl, a C
 # compiler and a Rust toolchain.
 #
-#   tests/scripts/fresh-system.sh [REVISION]     HEAD by default; uncommitted changes are not included
+#   tests/scripts/fresh-system.sh bookworm|trixie [REVISION]
 #
+# REVISION is HEAD by default; uncommitted changes are not included.
 # Needs root, debootstrap and systemd-nspawn. The system shares this machine's network, and gets
 # CAP_NET_ADMIN for the lab's network namespaces. Its Rust toolchain is this machine's, read only.
-# The base system is kept in target/fresh/base, the log in target/fresh/log. Fails when the demo
+# The base system and the log are kept in target/fresh. Fails when the demo
 # takes longer than DEMO_SECONDS after the build.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-REVISION=$(git rev-parse --verify "${1:-HEAD}^{commit}")
+REVISION=$(git rev-parse --verify "${2:-HEAD}^{commit}")
 DEMO_SECONDS=${DEMO_SECONDS:-180}
-DIR=$PWD/target/fresh
+DIR=$PWD/target/fresh/$1
 BASE=$DIR/base
 PACKAGES=git,curl,ca-certificates,build-essential
 
@@ -29,7 +30,7 @@ mkdir -p "$DIR"
 if [ ! -d "$BASE" ]; then
     say "making the base system (two minutes, once)"
     rm -rf "$BASE.new"
-    debootstrap --variant=minbase --include="$PACKAGES" bookworm "$BASE.new" >"$DIR/base.log" 2>&1 ||
+    debootstrap --variant=minbase --include="$PACKAGES" "$1" "$BASE.new" >"$DIR/base.log" 2>&1 ||
         { tail -20 "$DIR/base.log" >&2; die "no base system"; }
     mv "$BASE.new" "$BASE"
 fi
@@ -67,7 +68,7 @@ status=0
 # Links between network namespaces are set up in /proc/sys/net. Image import needs Landlock, whose
 # system calls are not on the allowlist of systemd-nspawn 252.
 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network systemd-nspawn --quiet --directory="$root" --as-pid2 --register=no --keep-unit --pipe \
-    --capability=CAP_NET_ADMIN --resolv-conf=copy-host --bind-ro="$(rustc --print sysroot):/opt/rust" \
+    --capability=CAP_NET_ADMIN --bind=/dev/fuse --resolv-conf=copy-host --bind-ro="$(rustc --print sysroot):/opt/rust" \
     --system-call-filter='landlock_create_ruleset landlock_add_rule landlock_restrict_self' \
     --setenv=HOME=/root --setenv=PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     /bin/bash /steps.sh </dev/null 2>&1 | stamp >"$DIR/log" || status=$?

@@ -11,7 +11,7 @@ CARGO=${CARGO:-cargo}
 export NOVACRON_BIN_DIR=${CARGO_TARGET_DIR:-$PWD/target}/debug
 # Many tests mostly wait for timers or other processes.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 2))}
-# A fixed seed makes property tests reproducible. `make test-long` uses random seeds.
+# A fixed seed makes property tests reproducible. `make test SUITE=long` uses random seeds.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 "$CARGO" build --locked --workspace --bins --tests
@@ -23,7 +23,7 @@ status=0
     --locked --workspace --tests --no-fail-fast -- --skip long:: --skip integrations:: "$@" 2>&1 |
     tee "$log" || status=$?
 if [ $# -eq 0 ]; then
-    NO_COLOR=1 make --no-print-directory test-dashboard 2>&1 | tee -a "$log" || status=$?
+    NO_COLOR=1 make --no-print-directory suite-dashboard 2>&1 | tee -a "$log" || status=$?
 fi
 # Vitest prints "Tests  1 failed | 12 passed", and Playwright one line for each of the two counts.
 # Each test binary prints one line such as "test result: ok. 12 passed; 0 failed; ...".

@@ -14,11 +14,11 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// Expects `novacron-peers` next to this executable, where `make bench-dwcp` builds it.
+    /// Expects `novacron-peers` next to this executable, where `make bench NAME=dwcp` builds it.
     pub(super) fn obtain() -> Result<Self> {
         let own = env::current_exe().context("find this program")?;
         let peers = own.with_file_name("novacron-peers");
-        ensure!(peers.is_file(), "{} is not built: run `make bench-dwcp`", peers.display());
+        ensure!(peers.is_file(), "{} is not built: run `make bench NAME=dwcp`", peers.display());
         Ok(Self { own, peers })
     }
 }

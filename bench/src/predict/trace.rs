@@ -9,7 +9,7 @@ use novacron_link::trace;
 /// Tells the user where to download bandwidth measurements of real networks.
 pub(super) const DOWNLOAD_HINT: &str = "for meaningful results, download the UDP downlink measurements (3-Thrpt-Comp/UDP/Downlink) \
  of \"LEO Satellite vs. Cellular Networks\" (CoNEXT '23) from the repository \
- Starlink-Project/Satellite-vs-Cellular and run `make bench-predict TRACES=DIR`";
+ Starlink-Project/Satellite-vs-Cellular and run `make bench NAME=predict TRACES=DIR`";
 
 /// Minimum length of a bandwidth recording. Shorter ones are ignored, because the predictor's
 /// warm-up would dominate the error.

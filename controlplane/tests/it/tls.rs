@@ -162,7 +162,7 @@ mod integrations {
             .current_dir(dir)
             .stdin(Stdio::null())
             .spawn();
-        let pebble = child.map(Pebble).expect("`make test-integrations` installs pebble");
+        let pebble = child.map(Pebble).expect("`make test SUITE=integrations` installs pebble");
         for address in listen {
             eventually(|| TcpStream::connect(address).ok());
         }

@@ -1,4 +1,4 @@
-// Logs in through a real OIDC provider. `make test-integrations` runs this inside a lab's network.
+// Logs in through a real OIDC provider. `make test SUITE=integrations` runs this inside a lab's network.
 //
 //   node oidc.mjs MEMBER_URL USER_IN_GROUP_OPS
 

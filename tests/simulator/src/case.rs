@@ -134,7 +134,7 @@ impl fmt::Display for TestCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, clients, length, .. } = self;
         let seconds = length.as_secs();
-        write!(f, "make sim SEED={seed} SECONDS={seconds}")?;
+        write!(f, "make test SUITE=sim SEED={seed} SECONDS={seconds}")?;
         if self.has_peer {
             f.write_str(" FEDERATION=1")?;
         }

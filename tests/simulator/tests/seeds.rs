@@ -16,7 +16,7 @@ fn limits(length: Duration) -> CaseLimits {
     CaseLimits { length, has_peer: false, clients: None, faults: None }
 }
 
-/// `make sim` runs the same checks on many random seeds.
+/// `make test SUITE=sim` runs the same checks on many random seeds.
 #[test]
 fn fixed_seeds_keep_all_invariants() {
     let (mut failed, mut migrations, mut instances) = (Vec::new(), 0, 0);

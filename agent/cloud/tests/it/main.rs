@@ -1,4 +1,4 @@
-//! Tests of the cloud driver against moto. `make test-integrations` runs them.
+//! Tests of the cloud driver against moto. `make test SUITE=integrations` runs them.
 
 mod integrations {
     mod conformance;

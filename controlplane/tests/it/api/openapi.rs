@@ -92,7 +92,7 @@ mod integrations {
         std::fs::write(dir.join("openapi.json"), &DOCUMENT.body).unwrap();
         command.current_dir(dir).env("PYTHONPATH", format!(".:{SCRIPTS}"));
         command.envs([("PYTHONDONTWRITEBYTECODE", "1"), ("no_proxy", "*")]);
-        let output = command.output().expect("`make test-integrations` installs the tool");
+        let output = command.output().expect("`make test SUITE=integrations` installs the tool");
         let text = [output.stdout, output.stderr].concat();
         println!("{}", String::from_utf8_lossy(&text));
         assert!(output.status.success());

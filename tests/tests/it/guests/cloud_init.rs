@@ -1,5 +1,5 @@
 //! Checks that Debian's cloud-init applies the hostname and SSH key from the agent's seed image.
-//! Booting takes minutes under emulation, so `make test-long` runs this and `make test` does
+//! Booting takes minutes under emulation, so `make test SUITE=long` runs this and `make test` does
 //! not.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Tests `novacron-agent check` with real libvirt and QEMU. `make package-test` covers hosts with
+//! Tests `novacron-agent check` with real libvirt and QEMU. `make test SUITE=package` covers hosts with
 //! libvirt's default configuration.
 
 use std::fs;

@@ -72,7 +72,7 @@ impl TestCloud {
             Server(command.args([script, "serve", "0"]).stdout(Stdio::piped()).spawn()?);
         let mut url = String::new();
         BufReader::new(server.0.stdout.take().context("stdout")?).read_line(&mut url)?;
-        ensure!(!url.is_empty(), "moto did not start; run `make test-integrations`");
+        ensure!(!url.is_empty(), "moto did not start; run `make test SUITE=integrations`");
         let cloud = DesiredCloud {
             credentials: Some(CloudCredentials(CREDENTIALS.to_owned())),
             sealed: None,
