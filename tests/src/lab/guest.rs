@@ -11,7 +11,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::process;
+use super::{binaries, process};
 
 /// Paths of the kernel, initrd and disk images of the test guests.
 #[derive(Debug, Clone)]
@@ -120,49 +120,24 @@ pub fn boots(console: &str, uuid: &str) -> usize {
 }
 
 fn build(work: &Path, guest: &Guest) -> Result<()> {
-    let modules = unpack_kernel(work, &guest.kernel)?;
+    let modules = copy_kernel(&guest.kernel)?;
     build_initrd(work, &modules, &guest.initrd)?;
     fs::write(&guest.disk, boot_disk())?;
     fs::File::create(&guest.blank)?.set_len(BLANK_BYTES)?;
     Ok(())
 }
 
-/// Downloads the kernel package, extracts `vmlinuz` and returns the module directory.
-fn unpack_kernel(work: &Path, vmlinuz: &Path) -> Result<PathBuf> {
-    let package = match kernel_package() {
-        Ok(package) => package,
-        // A fresh system may have no package lists yet.
-        Err(_) => {
-            process::run("apt-get", &["-q", "update"])?;
-            kernel_package()?
-        }
-    };
-    let unsandboxed = "APT::Sandbox::User=root";
-    process::output(
-        Command::new("apt-get")
-            .args(["-q", "-o", unsandboxed, "download", &package])
-            .current_dir(work),
-    )?;
-    let deb = fs::read_dir(work)?
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .find(|path| path.extension().is_some_and(|extension| extension == "deb"))
-        .context("find the downloaded kernel package")?;
-    let root = work.join("kernel");
-    process::output(Command::new("dpkg-deb").arg("-x").arg(&deb).arg(&root))?;
+/// Copies Debian's kernel to `vmlinuz` and returns its module directory.
+fn copy_kernel(vmlinuz: &Path) -> Result<PathBuf> {
+    let script = binaries::workspace().join("tests/scripts/lab/kernel.sh");
+    let root = PathBuf::from(process::output(&mut Command::new(script))?.trim());
     let boot = root.join("boot");
     let kernel = fs::read_dir(&boot)?
         .filter_map(|entry| Some(entry.ok()?.path()))
         .find(|path| path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("vmlinuz")))
-        .with_context(|| format!("find vmlinuz in {package}"))?;
+        .with_context(|| format!("find vmlinuz in {}", boot.display()))?;
     fs::copy(&kernel, vmlinuz)?;
     Ok(root.join("lib/modules"))
-}
-
-/// The versioned package behind Debian's `linux-image-cloud-amd64`.
-fn kernel_package() -> Result<String> {
-    let depends = process::run("apt-cache", &["depends", "linux-image-cloud-amd64"])?;
-    let name = depends.lines().find_map(|line| line.trim().strip_prefix("Depends: "));
-    name.map(|name| name.trim().to_owned()).context("find Debian's cloud kernel in apt's lists")
 }
 
 fn build_initrd(work: &Path, modules: &Path, initrd: &Path) -> Result<()> {
