@@ -296,7 +296,8 @@ impl ConnectionShared {
     /// Waits until the socket or tunnel is writable, the peer's address changes or a timeout is
     /// due.
     async fn wait_writable(&self, destination: SocketAddr) {
-        let writable = self.endpoint.router().writable(destination);
+        let side = self.lock().quic.side();
+        let writable = self.endpoint.router().writable(side, destination);
         // Also stop waiting if the peer's address changes. The new address may use another socket
         // (UDP instead of TCP, or the reverse), which could be writable already.
         let moved = poll_fn(|context| {

@@ -25,7 +25,7 @@ use self::backlog::{PacketBacklog, PacketBatch};
 use super::config::LOW_PRIORITY_ID_BYTES;
 use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
 use super::fault::{self, FaultInjector};
-use super::router::{PacketRouter, PacketSink as _};
+use super::router::{PacketRouter, PacketSink as _, may_tunnel};
 use super::socket::{OffloadSocket, RecvBatch};
 use super::tunnel_connector::{DialPurpose, TunnelConnector};
 use crate::notify::wait_for;
@@ -324,7 +324,11 @@ impl EndpointShared {
     /// Sends a stateless response. It is dropped if the socket is full, because the client
     /// retransmits.
     fn respond(&self, transmit: &Transmit, bytes: &[u8]) {
-        if let Err(error) = self.router.try_send(transmit, bytes) {
+        let sent = match may_tunnel(quinn_proto::Side::Server, transmit.destination) {
+            true => self.router.try_send(transmit, bytes),
+            false => self.router.try_send_direct(transmit, bytes),
+        };
+        if let Err(error) = sent {
             tracing::debug!(to = %transmit.destination, "cannot send a stateless response: {error}");
         }
     }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
-use quinn_proto::Transmit;
+use quinn_proto::{Side, Transmit};
 
 use super::fault::{FaultInjector, RemoteAddress};
 use super::socket::OffloadSocket;
@@ -117,8 +117,8 @@ impl PacketRouter {
     }
 
     /// Waits until more may be sent to `destination`.
-    pub(super) async fn writable(&self, destination: SocketAddr) {
-        match self.tunnel(destination) {
+    pub(super) async fn writable(&self, side: Side, destination: SocketAddr) {
+        match self.tunnel(destination).filter(|_| may_tunnel(side, destination)) {
             Some(tunnel) => tunnel.writable().await,
             // Ignore the error: waiting for the socket fails only when the tokio runtime is
             // shutting down.
@@ -165,6 +165,15 @@ impl PacketRouter {
         let ip = Ipv6Addr::from((SYNTHETIC_PREFIX << 64) | u128::from(number));
         (ip, 1).into()
     }
+}
+
+/// Whether the `side` of a connection may use the tunnel to `destination`.
+///
+/// Two hosts can dial each other. A server must not reply through a tunnel that its own endpoint has
+/// dialled: the packets would arrive from a placeholder address, and a QUIC client discards packets
+/// from an unknown address (RFC 9000, section 9).
+pub(super) fn may_tunnel(side: Side, destination: SocketAddr) -> bool {
+    side.is_client() || is_synthetic(destination)
 }
 
 fn is_synthetic(addr: SocketAddr) -> bool {

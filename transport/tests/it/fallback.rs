@@ -354,6 +354,28 @@ async fn nearby_bulk_session_uses_fast_path_until_it_fails() {
 }
 
 #[tokio::test]
+async fn peer_can_dial_back_while_a_session_uses_the_fast_path() {
+    let cluster = Cluster::new();
+    let (one, other) = (serving(&cluster).await, serving(&cluster).await);
+    let dial = async |from: &Endpoint, to: &Endpoint| {
+        let dialled = from.connect_for_bulk(to.local_addr(), member(1)).await.unwrap();
+        [dialled, accept_session(to).await]
+    };
+    let forth = dial(&one, &other).await;
+    assert_lossless_during(
+        forth.each_ref(),
+        TrafficClass::Migration,
+        Box::pin(async {
+            until(|| forth[0].stats().transport == PacketTransport::Tunnel).await;
+            let back = dial(&other, &one).await;
+            let switched = until(|| back[0].stats().transport == PacketTransport::Tunnel);
+            assert_lossless_during(back.each_ref(), TrafficClass::Migration, switched).await;
+        }),
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn nat_rebinding_loses_no_message() {
     let setup = ProxiedPair::new(|_| ()).await;
     assert_lossless_during(setup.sessions(), TrafficClass::Event, async {

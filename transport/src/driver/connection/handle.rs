@@ -16,6 +16,7 @@ use quinn_proto::crypto::ExportKeyingMaterialError;
 use tokio::runtime;
 
 use super::{ConnectionNotifiers, ConnectionOwner, ConnectionShared, ConnectionState, DriverTask};
+use crate::driver::router::may_tunnel;
 use crate::driver::tunnel_connector::TunnelConnector;
 use crate::notify::wait_for;
 use crate::stats::SessionStats;
@@ -130,7 +131,9 @@ impl QuicConnection {
 
     pub(crate) fn stats(&self) -> SessionStats {
         let mut state = self.shared().lock();
-        let tunnel = self.shared().endpoint.router().tunnel(state.quic.remote_address());
+        let (side, remote) = (state.quic.side(), state.quic.remote_address());
+        let tunnel =
+            self.shared().endpoint.router().tunnel(remote).filter(|_| may_tunnel(side, remote));
         state.stats(
             Instant::now(),
             if tunnel.is_some() { PacketTransport::Tunnel } else { PacketTransport::Udp },

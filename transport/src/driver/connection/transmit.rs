@@ -14,7 +14,7 @@ use quinn_proto::{FrameStats, Transmit};
 
 use super::ConnectionState;
 use crate::driver::hedge_datagram;
-use crate::driver::router::PacketSink;
+use crate::driver::router::{PacketSink, may_tunnel};
 
 /// Per-packet overhead: QUIC header (10 to 13 bytes), frame header (3 to 13) and AEAD tag (16).
 const OVERHEAD_BYTES_MIN: u64 = 29;
@@ -125,7 +125,8 @@ impl ConnectionState {
         // old address.
         let remote = self.quic.remote_address();
         self.blocked_transmit.take_if(|blocked| blocked.destination != remote);
-        self.path.set_tcp_paced(sink.is_fast_path(remote));
+        let side = self.quic.side();
+        self.path.set_tcp_paced(may_tunnel(side, remote) && sink.is_fast_path(remote));
         for _ in 0..bursts_max {
             // Send only one packet to test whether UDP works again, because the packet is likely to
             // be lost.
@@ -137,7 +138,7 @@ impl ConnectionState {
             };
             let next = self.blocked_transmit.take().or_else(|| self.next_burst(now, packets_max));
             let Some(transmit) = next else { return TransmitOutcome::Idle };
-            let sent = if probes {
+            let sent = if probes || !may_tunnel(side, transmit.destination) {
                 self.probing = false;
                 sink.try_send_direct(&transmit, &self.burst)
             } else {
