@@ -8,6 +8,7 @@
 #![allow(unsafe_code)]
 
 mod pivot;
+mod target_links;
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -30,6 +31,7 @@ use crate::disk::{DiskCopy, DiskLocation, mirror_target};
 use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::XmlWriter;
+use target_links::TargetLinks;
 
 /// Polling interval for mirror progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -112,6 +114,7 @@ impl Connection {
         for copy in &mut open {
             copy.from = copy.from.resolve().0;
         }
+        let _links = TargetLinks::substitute(vm, &mut open);
         self.define_secrets(open.iter().filter_map(|copy| copy.to.image()))?;
         let finish = || {
             // Freezing the guest's file systems flushed more data to disk. Mirror that data before
