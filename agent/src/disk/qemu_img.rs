@@ -208,10 +208,11 @@ pub(crate) fn apply_patch(patch: &Path, path: &Path) -> StorageResult<()> {
         let file = serde_json::json!({ "driver": "file", "filename": path.to_string_lossy() });
         serde_json::json!({ "driver": "qcow2", "file": file, "backing": backing })
     };
-    // Without a backing file, an unused overlay reads as zeros, and QEMU 11.1 then skips the patch's
-    // zero clusters. This stand-in claims to have data. A patch covers whole clusters, so none of
-    // that data is copied.
-    let base = serde_json::json!({ "driver": "null-co", "size": size_of(path)?.0 });
+    // Without a backing file, an unused overlay reads as all zeros, and QEMU 11.1 then skips the
+    // patch's zero clusters. Any file with data prevents that. A patch covers whole clusters, so
+    // none of that data is copied.
+    let data = serde_json::json!({ "driver": "file", "filename": patch.to_string_lossy(), "locking": "off" });
+    let base = serde_json::json!({ "driver": "raw", "file": data });
     let chain = format!("json:{}", layer(patch, layer(path, base)));
     run(Command::new("qemu-img").args(["commit", "-q", "-d", &chain]), &|| false)?;
     File::open(path).and_then(|file| file.sync_all()).map_err(disk)
