@@ -41,6 +41,8 @@ enum Benchmark {
     Scheduler(scheduler::SchedulerArguments),
     /// Measure the load time, size and idle traffic of the dashboard in Chromium
     Dashboard,
+    /// Compare the disk options of new VMs with QEMU's defaults
+    Disk,
     /// Compare the transport with TCP, gRPC, quinn and s2n-quic on emulated links
     Dwcp(dwcp::DwcpArguments),
     /// Measure how closely three hosts stay to their site's bandwidth cap
@@ -84,6 +86,7 @@ fn main() -> ExitCode {
         Benchmark::Scale(arguments) => scale::run(arguments),
         Benchmark::Scheduler(arguments) => scheduler::run(&arguments),
         Benchmark::Dashboard => fleet::dashboard::run(),
+        Benchmark::Disk => fleet::disk::run(),
         Benchmark::Dwcp(arguments) => dwcp::run(arguments),
         Benchmark::Site => fleet::site::run(),
         Benchmark::Firewall => fleet::firewall::run(),
