@@ -3,6 +3,7 @@
 #
 #   PROFILE=dev           packages the debug build, for testing
 #   NOVACRON_BIN_DIR=DIR  packages the programs in DIR instead of compiling them
+#   SMALL=1               compresses more
 #   OUT=DIR               writes the packages to DIR
 #   ARCH=arm64            packages programs of another architecture; OUT must hold the native packages
 set -euo pipefail
@@ -40,8 +41,9 @@ copy_dependencies() {
     rm -r "$work/unpacked"
 }
 
-fast=
-[ "$PROFILE" != dev ] || fast=--fast
+# Strong compression takes over a minute, which pays only for published packages.
+fast=--fast
+[ "$PROFILE" = dev ] || [ -z "${SMALL:-}" ] || fast=
 for entry in "${PACKAGES[@]}"; do
     package=${entry%:*}
     [ -x "$programs/$package" ] || die "cannot package $package: $programs has no such program"

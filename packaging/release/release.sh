@@ -103,7 +103,7 @@ build_ansible
 for arch in $arches; do
     cpu=$(cpu_of "$arch")
     say "$arch: packages"
-    ARCH=$arch OUT=$out NOVACRON_BIN_DIR=$programs/$arch packaging/build-debs.sh >/dev/null
+    ARCH=$arch OUT=$out NOVACRON_BIN_DIR=$programs/$arch SMALL=1 packaging/build-debs.sh >/dev/null
     for deb in "$out"/*_"$arch".deb; do
         packaging/release/sign-package.sh "$key" "$deb" "${UPGRADES_FROM:-}"
     done
