@@ -4,6 +4,7 @@ mod capture;
 mod catalog;
 mod control_plane;
 mod files;
+mod releases;
 mod repository;
 mod restore;
 mod schedules;
