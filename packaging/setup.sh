@@ -207,7 +207,7 @@ for mode in $MODES; do
     terraform) packages="$packages gcc libc6-dev libprotobuf-dev protobuf-compiler" ;;
     automation) packages="$packages $LAB openssl python3-venv" ;;
     hosts) packages="$packages $HOSTS" ;;
-    versions) packages="$packages mmdebstrap" ;;
+    versions) packages="$packages jq mmdebstrap" ;;
     fio) packages="$packages fio" ;;
     hbal) packages="$packages ganeti-htools" ;;
     tools | coverage) ;;

@@ -2,6 +2,7 @@
 
 mod ceph;
 mod conformance;
+pub(crate) mod copies;
 mod counter;
 mod disk_full;
 mod failover;

@@ -1,12 +1,15 @@
 //! Placement, migration and failover between hosts with different CPUs, QEMU versions and firmware.
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::scheduler;
 use novacron_protocol::host::{Connectivity, HostPlatform, SecureBootKeys};
-use novacron_protocol::vm::{LocalName, OsProfile, VmSpec, VmState};
+use novacron_protocol::vm::{HardwareVersion, LocalName, OsProfile, VmSpec, VmState};
 
 use crate::fixture::{Fixture, event_lines, host, new_vm, operation, vm};
 
@@ -196,5 +199,74 @@ fn failover_prefers_a_host_that_keeps_the_pin_and_otherwise_reports_the_change()
         assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(destination)));
         assert_eq!(pin(&lab), expected);
         assert_eq!(event_lines(&lab.state).contains("h2 cannot provide"), destination == 2);
+    }
+}
+
+#[test]
+fn vm_keeps_its_hardware_version_until_it_is_repinned() {
+    let version = |lab: &Fixture| {
+        lab.state.vm(vm(1)).unwrap().desired_on(host(1)).pin.unwrap().hardware_version
+    };
+    let mut lab = cluster(&[new()], |_| {});
+    offer(&mut lab, 1, HostPlatform { hardware_version: HardwareVersion::V2, ..new() });
+    let (cpu_model, machine) = ("Haswell".parse().ok(), "pc".parse().ok());
+    lab.edit(1, VmSpec { cpu_model, machine, ..spec(&lab) }, 900).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    assert_eq!(version(&lab), HardwareVersion::V1);
+    lab.apply(VmCommand::Repin { vm: vm(1), expected: None }).unwrap();
+    assert_eq!(version(&lab), HardwareVersion::V2);
+}
+
+/// Asks the installed libvirt for the features of each x86 CPU model.
+fn libvirt_models() -> BTreeMap<String, BTreeSet<String>> {
+    let script = r#"for model in $(virsh -qc test:///default cpu-models x86_64); do
+        echo $model $(echo "<cpu><arch>x86_64</arch><model>$model</model></cpu>" |
+            virsh -c test:///default cpu-baseline --features /dev/stdin | grep require | cut -d "'" -f 4)
+    done"#;
+    let output = Command::new("sh").args(["-c", script]).output().unwrap();
+    let model = |line: &str| {
+        let (name, features) = line.split_once(' ')?;
+        Some((name.to_owned(), features.split(' ').map(str::to_owned).collect()))
+    };
+    String::from_utf8(output.stdout).unwrap().lines().filter_map(model).collect()
+}
+
+#[test]
+fn baseline_of_two_cpu_generations_runs_on_both_and_keeps_their_common_instructions() {
+    const INTEL: &str = "Westmere SandyBridge IvyBridge Haswell-noTSX Broadwell Skylake-Client \
+        Skylake-Server Cascadelake-Server Icelake-Server Snowridge SapphireRapids SierraForest GraniteRapids";
+    const AMD: &str = "Opteron_G4 Opteron_G5 EPYC EPYC-Rome EPYC-Milan EPYC-Genoa EPYC-Turin";
+    let models = libvirt_models();
+    let machine = |vendor: &str, generation: &'static str| {
+        let features = models.get(generation)?;
+        let mut usable: Vec<_> = models.iter().filter(|(_, it)| it.is_subset(features)).collect();
+        usable.sort_by_key(|(_, it)| Reverse(it.len()));
+        let cpu_models = usable.iter().map(|(name, _)| name.parse().unwrap()).collect();
+        let (cpu_vendor, cpu_features) = (vendor.parse().ok(), features.iter().collect());
+        Some((generation, HostPlatform { cpu_vendor, cpu_models, cpu_features, ..new() }))
+    };
+    let mut machines: Vec<_> = INTEL.split(' ').filter_map(|it| machine("Intel", it)).collect();
+    machines.extend(AMD.split(' ').filter_map(|it| machine("AMD", it)));
+    assert!(machines.len() >= 15, "libvirt 9.0 knows all but the five newest generations");
+
+    for (first, source) in &machines {
+        for (second, destination) in &machines {
+            let lab = cluster(&[source.clone(), destination.clone()], |_| {});
+            if source.cpu_vendor != destination.cpu_vendor {
+                assert!(refusal(&lab, 2).contains("another vendor"));
+                continue;
+            }
+            assert_eq!(refusal(&lab, 2), "", "{first} to {second}");
+            let pin = lab.state.vm(vm(1)).unwrap().desired_on(host(1)).pin.unwrap();
+            let mut guest = models[pin.cpu_model.as_str()].clone();
+            guest.extend(pin.cpu_features.names().map(str::to_owned));
+            let common = &models[*first] & &models[*second];
+            assert!(guest.is_subset(&common), "{first} and {second} cannot run {pin}");
+            for it in
+                ["lm", "nx", "sse4.2", "aes", "avx2", "avx512f", "sha-ni", "pcid", "spec-ctrl"]
+            {
+                assert_eq!(guest.contains(it), common.contains(it), "{first} and {second}: {it}");
+            }
+        }
     }
 }
