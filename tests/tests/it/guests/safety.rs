@@ -1,5 +1,7 @@
-//! The data of a VM survives a failover without a replica, and a protected VM cannot be deleted.
+//! The data of a VM survives a failover without a replica, a missing disk and overlapping requests.
+//! A protected VM cannot be deleted.
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -7,11 +9,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::api::volume::VolumeView;
+use novacron_protocol::host::Connectivity;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Plan, process};
+use novacron_tests::lab::{Plan, agent, process};
 use novacron_tests::wait;
+
+use crate::backups::support::{back_up, backups_of};
+use crate::storage::copies::replica_disk;
 
 const LIMIT: Duration = Duration::from_secs(240);
 
@@ -54,9 +60,92 @@ fn disks_left_by_a_link_cut_become_volumes_and_outlive_the_vm() -> Result<()> {
     })
 }
 
+#[test]
+fn reinstalled_host_makes_no_blank_disk_and_the_replica_takes_over() -> Result<()> {
+    let plan = Plan { name: "erased".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let (fleet, cli) = (lab.fleet(), lab.cli());
+        fleet.import_disk("sector", &lab.guest)?;
+        cli.run_line("host cordon h2")?;
+        cli.run_line("vm create db --image sector --memory 64MiB --replicate 1m --stopped")?;
+        let id = fleet.vm("db")?.meta.id.to_string();
+        qemu_io("write", &lab.hosts[0].boot_disk(&id))?;
+        cli.run_line("vm start db")?;
+        cli.run_line("host uncordon h2")?;
+        wait::for_true("a replica", LIMIT, || {
+            qemu_io("read", &replica_disk(lab, "db")?)?;
+            Ok(fleet.vm("db")?.replica.is_some_and(|it| it.at.is_some()))
+        })?;
+        let wait_disconnected = || {
+            wait::for_true("h1 to disconnect", LIMIT, || {
+                Ok(fleet.host("h1")?.connectivity == Connectivity::Disconnected)
+            })
+        };
+
+        let host = &mut lab.hosts[0];
+        host.agent.stop(LIMIT)?;
+        host.space
+            .shell(&format!("virsh destroy {id}; virsh undefine --checkpoints-metadata {id}"))?;
+        fs::remove_dir_all(host.data())?;
+        wait_disconnected()?;
+        host.join(&agent::rejoin_token(&cli, "h1")?)?;
+        host.agent.start()?;
+        wait::for_true("the VM to fail", LIMIT, || {
+            Ok(cli.run_line("vm show db")?.contains("disk root is missing"))
+        })?;
+        ensure!(!host.boot_disk(&id).exists());
+
+        host.agent.stop(LIMIT)?;
+        wait_disconnected()?;
+        cli.run_line("host confirm-down h1 --all")?;
+        fleet.wait_state("db", VmStatus::Running, LIMIT)?;
+        cli.run_line("vm stop db --force")?;
+        qemu_io("read", &lab.hosts[1].boot_disk(&id))
+    })
+}
+
+#[test]
+fn restore_cannot_overtake_a_backup_and_replaces_a_missing_disk() -> Result<()> {
+    let plan = Plan { name: "overtake".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let (fleet, cli) = (lab.fleet(), lab.cli());
+        lab.add_repository()?;
+        fleet.import_disk("sector", &lab.guest)?;
+        cli.run_line("vm create db --image sector --memory 64MiB --stopped")?;
+        cli.run_line("vm snapshot create db old")?;
+        let restore = |backup| cli.run_line(&format!("backup restore {backup} --in-place"));
+        let old = back_up(lab, "db")?.meta.id;
+        let disk = lab.hosts[0].boot_disk(&fleet.vm("db")?.meta.id.to_string());
+        qemu_io("write", &disk)?;
+
+        // The cut keeps the backup from finishing before the next requests.
+        lab.network.cut(1)?;
+        cli.run_line("backup create db --protect --detach")?;
+        ensure_rejected(cli.run_line("vm snapshot revert db old"), "backup")?;
+        ensure_rejected(restore(old), "backup")?;
+        lab.network.heal(1)?;
+        cli.run_line("vm snapshot delete db old")?;
+        wait::until("the restore to be accepted", LIMIT, || restore(old).map(Some))?;
+        ensure!(qemu_io("read", &disk).is_err(), "the old backup has the new data");
+
+        let away = lab.dir().join("away.qcow2");
+        fs::rename(&disk, &away)?;
+        ensure_rejected(cli.run_line("vm start db"), "disk root is missing")?;
+        fs::rename(&away, &disk)?;
+        cli.run_line("vm start db")?;
+        cli.run_line("vm stop db --force")?;
+
+        fs::remove_file(&disk)?;
+        ensure_rejected(cli.run_line("vm start db"), "disk root is missing")?;
+        cli.run_line("vm stop db --detach")?;
+        restore(backups_of(lab, "db")?[0].meta.id)?;
+        qemu_io("read", &disk)
+    })
+}
+
 /// Writes a fixed pattern to `disk`, or reads and verifies it, depending on `verb`.
 fn qemu_io(verb: &str, disk: &Path) -> Result<()> {
-    let command = format!("{verb} -P 0x5a 0 64k");
+    let command = format!("{verb} -P 0x5a 64k 64k");
     process::output(Command::new("qemu-io").args(["-f", "qcow2", "-c", &command]).arg(disk))
         .map(drop)
 }
