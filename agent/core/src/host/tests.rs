@@ -564,6 +564,7 @@ impl HostModel {
                 assert_eq!(desired.target, TargetState::Running);
                 assert!(!restart_owed, "starts before the restart is journalled");
             }
+            VmTask::Save(_) => unreachable!("this test never shuts the host down"),
             VmTask::Prepare(with) | VmTask::Define(with) => assert_eq!(**with, *desired),
             VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_) => {
                 unreachable!("this test has no migrations")

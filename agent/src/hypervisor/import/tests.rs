@@ -69,7 +69,7 @@ fn typical_domain_converts_without_loss() {
         "video": "virtio", "boot_order": ["disk"], "cdroms": [{ "slot": 1 }],
         "disks": [
             { "name": "vda", "size": "8GiB", "bus": "virtio", "cache": "none", "slot": 0, "pci_slot": 4 },
-            { "name": "spool", "size": "8GiB", "bus": "scsi", "slot": 0 },
+            { "name": "spool", "size": "8GiB", "bus": "scsi", "cache": "writeback", "slot": 0 },
         ],
         "networks": [{ "bridge": "br0", "vlan": 12, "model": "virtio", "mac": "52:54:00:12:34:56" }],
     });

@@ -137,7 +137,7 @@ fn adopted_disk_is_never_moved_or_deleted() {
         volume: Some(novacron_protocol::VolumeId::from_uuid(vm.id.as_uuid())),
         ..DataDisk::new(name, novacron_protocol::ByteCount::mib(1))
     }];
-    assert_eq!(vms.domain_disks(&vm).unwrap(), {
+    assert_eq!(vms.domain_disks(&vm, &images).unwrap(), {
         let disk = &vm.spec.disks[0];
         let (name, size) = (Some(disk.name.clone()), Some(disk.size));
         [DomainDisk { name, size, is_linked: true, ..DomainDisk::writable(file.clone().into()) }]

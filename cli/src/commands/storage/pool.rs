@@ -235,12 +235,12 @@ fn show(invocation: &Invocation, pool: &StoragePoolView) -> String {
         .push("host labels", Cell::or_dash(Some(&spec.host_labels).filter(|it| !it.is_empty())))
         .push("projects", Cell::new(if projects.is_empty() { "all" } else { &projects }))
         .push("vms", Cell::new(pool.vms))
+        .push("cache", Cell::new(<&str>::from(spec.cache)))
         .push("allocated", Cell::new(pool.allocated))
         .push("capacity", Cell::new(pool.capacity));
     if spec.backend.is_shared() {
         fields
             .push("free", Cell::or_dash(pool.free))
-            .push("cache", <&str>::from(spec.cache))
             .push("overcommit", Cell::or_dash(spec.overcommit_percent.map(|it| format!("{it} %"))))
             .push("fences", Cell::new(if pool.fences { "yes" } else { "no" }))
             .push("manager", Cell::or_dash(pool.manager.as_ref().map(|host| &host.name)))

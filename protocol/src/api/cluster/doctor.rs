@@ -14,7 +14,7 @@ use crate::backup::catalog::BackupState;
 use crate::backup::schedule::ScheduleView;
 use crate::backup::view::BackupView;
 use crate::host::Connectivity;
-use crate::network::NetworkView;
+use crate::network::view::NetworkView;
 use crate::vm::TargetState;
 
 /// Maximum number of resource names in one finding.

@@ -12,6 +12,7 @@ use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFi
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
+use novacron_protocol::vm::HardwareVersion;
 use novacron_protocol::vm::{
     CdDrive, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions,
     DiskOrigin, DiskRetention, DisplayKind, Firmware, HaPolicy, IoLimits, LocalName, LocalOverride,
@@ -120,6 +121,7 @@ pub(crate) fn inventory() -> HostInventory {
             uefi: true,
             secure_boot: Some(SecureBootKeys::Microsoft2023),
             tpm: true,
+            ..HostPlatform::default()
         })),
         pools: [(name("fast"), PoolCapacity { file_system: 1, disk: ByteCount::gib(100) })].into(),
         pool_reports: Vec::new(),
@@ -257,6 +259,7 @@ pub(crate) fn pin() -> PlatformPin {
         machine: local_name("pc-q35-7.2"),
         cpu_model: local_name("EPYC"),
         cpu_features: ["avx2", "rfds-clear"].into_iter().collect(),
+        hardware_version: HardwareVersion::V1,
     }
 }
 

@@ -16,10 +16,17 @@ fn host_with(states: &[DomainState], edit: impl FnOnce(&mut [DesiredVm])) -> Hos
 }
 
 fn observe(host: &mut HostReconciler, states: &[DomainState]) {
-    host.handle_domain_event(MS, vm_id(1));
-    assert_eq!(actions(host), [HostAction::Observe]);
     let domains = states.iter().zip(1..).map(|(state, id)| DomainInfo::new(vm_id(id), *state));
-    host.handle_observed(MS, &Vec::from_iter(domains));
+    let domains = Vec::from_iter(domains);
+    host.handle_domain_event(MS, vm_id(1));
+    let mut next = actions(host);
+    if next.is_empty() {
+        // An earlier observation is still under way.
+        host.handle_observed(MS, &domains);
+        next = actions(host);
+    }
+    assert_eq!(next, [HostAction::Observe]);
+    host.handle_observed(MS, &domains);
 }
 
 /// Advances the shutdown, and completes the `expected` task for each of the VMs `ids`.

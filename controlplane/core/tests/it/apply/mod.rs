@@ -534,7 +534,8 @@ fn rejoin_keeps_the_host_id_and_revokes_old_certificates() {
     assert_eq!(code(lab.apply(ClusterCommand::Redeem(other))), RejectionCode::TokenUsedUp);
 
     let known = lab.state.host(host(1)).unwrap();
-    assert_eq!((known.meta.name.as_str(), known.status.generation), ("h1", generation));
+    // The new generation tells the host which of its disks must exist.
+    assert_eq!((known.meta.name.as_str(), known.status.generation), ("h1", generation.next()));
     assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(1)), "the host keeps its VMs");
     assert_eq!(lab.state.hosts().count(), 2);
     let returned: Vec<_> = lab.state.rejoined().collect();
