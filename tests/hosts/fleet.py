@@ -1,0 +1,145 @@
+"""A cluster on stock hosts, driven through the packaged CLI."""
+
+import json
+import shlex
+import shutil
+import subprocess
+import time
+
+from machine import OUTSIDE, PACKAGES, TARGET, Machine, run, wait_for
+
+GUEST = TARGET / "guest"
+DATA_DISK = 'disks = [{ name = "data", size = "4MiB" }]\n'
+#: Expands in a guest's shell to the device of that disk, or to nothing.
+DATA_DEVICE = "$(grep -lx data /sys/block/*/serial | cut -d/ -f4 | sed s,^,/dev/,)"
+
+
+def package(name):
+    [file] = PACKAGES.glob(f"{name}_*_amd64.deb")
+    return file
+
+
+class Fleet:
+    """A context manager for hosts and the servers beside them. Logs stay in target/hosts/logs/NAME."""
+
+    def __init__(self, name):
+        self.directory, self.hosts, self.servers = TARGET / "logs" / name, [], []
+        self.work = self.directory / "work"
+        shutil.rmtree(self.directory, ignore_errors=True)
+        self.work.mkdir(parents=True)
+        for program in ("novacron", "novacron-controlplane"):
+            run(["dpkg-deb", "-x", package(program), self.work])
+        self.context = self.work / "member/admin.toml"
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for host in self.hosts:
+            host.cut_power()
+            host.file("raw").unlink()
+        for server in self.servers:
+            server.terminate()
+            server.wait()
+        shutil.rmtree(self.work)
+
+    def boot(self, release, **hardware):
+        """Powers on a fresh host, without waiting for it."""
+        host = Machine(self.directory, len(self.hosts) + 1, release, **hardware)
+        host.power_on()
+        self.hosts.append(host)
+        return host
+
+    def serve(self, name, *argv):
+        """Runs a server outside the hosts, for as long as the fleet exists."""
+        with (self.directory / f"{name}.log").open("w") as log:
+            self.servers.append(subprocess.Popen(argv, stdout=log, stderr=log))
+
+    def start_member(self):
+        """Runs the control plane outside the hosts, so that it outlives them."""
+        program, config = self.work / "usr/bin/novacron-controlplane", self.work / "controlplane.toml"
+        config.write_text(f"""name = "m1"
+            data_dir = "{self.context.parent}"
+            advertise = "{OUTSIDE}:7410"
+            api_advertise = "{OUTSIDE}:7411"\n""")
+        run([program, "init", "--config", config])
+        self.serve("member", program, "run", "--config", config)
+        wait_for("the member", lambda: self.cli("cluster status"))
+        self.import_guest()
+
+    def install(self, host, *names):
+        host.boot_id()
+        host.upload("/tmp/packages", *map(package, names))
+        host.run("dpkg -i /tmp/packages/*.deb")
+
+    def join(self, host, config=""):
+        """Installs the agent as the documentation says. The host gets the label `name`."""
+        self.install(host, "novacron-agent")
+        config = f'labels = {{ name = "{host.name}" }}\n{config}'
+        host.run("mkdir -p /etc/novacron/agent.d; cat >/etc/novacron/agent.d/test.toml", stdin=config.encode())
+        host.run(f"novacron-agent join {self.cli('token create --role host')}; systemctl start novacron-agent")
+        assert wait_for("the inventory", lambda: self.json(f"host show {host.name}")["hypervisor"]).endswith("(kvm)")
+
+    def import_guest(self):
+        cmdline = shlex.quote((GUEST / "cmdline").read_text().strip())
+        self.cli(f"image import small --kernel {GUEST}/vmlinuz --initrd {GUEST}/initrd.img --cmdline {cmdline} "
+                 f"--disk {GUEST}/root.raw --raw")
+
+    def cli(self, arguments):
+        print(time.strftime("%T"), "novacron", *arguments.split())
+        return run(f"{self.work}/usr/bin/novacron --config {self.context} {arguments}")
+
+    def json(self, arguments):
+        return json.loads(self.cli(f"-o json {arguments}"))
+
+    def create(self, vm, options="", spec="", *, image="small", memory="128MiB"):
+        """Creates a VM, with further lines of TOML in `spec`, and waits for its guest agent."""
+        file = self.work / "vm.toml"
+        file.write_text(f'image = "{image}"\nmemory = "{memory}"\n{spec}')
+        self.cli(f"vm create {vm} -f {file} {options}")
+        self.boot_id(vm)
+
+    def boot_id(self, vm):
+        """Waits for the guest agent, and returns the id of the guest's current boot."""
+        return wait_for(f"the guest of {vm}", lambda: self.guest(vm, "cat /proc/sys/kernel/random/boot_id"))
+
+    def guest(self, vm, script):
+        return self.cli(f"vm exec {vm} -- /bin/sh -ec {shlex.quote(script)}")
+
+    def write(self, vm):
+        """Writes new data to the root disk and any data disk, zeroes part of the image, and returns `read(vm)`."""
+        self.guest(vm, f"""dd if=/dev/urandom of=/disk/data bs=4k count=50 conv=fsync
+            dd if=/dev/zero of=/disk/filler bs=64k seek=4 count=4 conv=notrunc,fsync
+            for disk in {DATA_DEVICE}; do dd if=/dev/urandom of=$disk bs=4k count=50 conv=fsync; done""")
+        return self.read(vm)
+
+    def read(self, vm):
+        """Returns checksums of the guest's data, bypassing its page cache."""
+        self.boot_id(vm)
+        return self.guest(vm, f"echo 3 >/proc/sys/vm/drop_caches; md5sum /disk/data /disk/filler {DATA_DEVICE}")
+
+    def address(self, vm):
+        """Waits until the guest has the address of its first NIC, and returns it."""
+        return wait_for("DHCP", lambda: self.guest(vm, "ip -4 -o address show eth0")).split()[3].split("/")[0]
+
+    def host_of(self, vm):
+        name = (self.json(f"vm show {vm}")["host"] or {}).get("name")
+        return next((host for host in self.hosts if host.name == name), None)
+
+    def back_up(self, vm):
+        """Backs a VM up, and returns the backup's view."""
+        return self.json(f"backup create {vm}")
+
+    def migrate(self, vm, options=""):
+        self.cli(f"vm migrate {vm} {options}")
+        wait_for("the source to clean up", lambda: not self.json(f"vm show {vm}").get("migration"))
+
+    def reset(self):
+        """Deletes all VMs, and fails if a host has logged an AppArmor denial or a failed unit."""
+        for host in set(self.hosts) - Machine.powered:
+            host.power_on()
+            host.boot_id()
+        for vm in self.json("vm list") if self.context.exists() else []:
+            self.cli(f"vm delete {vm['name']}")
+        problems = [problem for host in self.hosts for problem in host.problems()]
+        assert not problems, "\n".join(problems)

@@ -1,0 +1,150 @@
+"""A stock Debian host in QEMU, with a working /dev/kvm and a power supply that can fail.
+
+The host runs on this machine's KVM if that allows nesting. Otherwise QEMU emulates AMD's SVM, on which
+Debian's kernel loads `kvm_amd`. That tests function, but neither speed nor Intel's VMX.
+"""
+
+import os
+import re
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+TARGET = ROOT / "target/hosts"
+PACKAGES = Path(os.environ.get("PACKAGES", ROOT / "target/debian"))
+#: The address of this machine on the hosts' LAN.
+OUTSIDE = "192.0.2.254"
+TIMEOUT_S = 900
+
+
+class CommandError(Exception):
+    """A command exited with an error. The message has its output."""
+
+
+def run(command, *, stdin=b"", timeout_s=TIMEOUT_S):
+    """Runs a list of arguments or a Bash script, and returns its standard output without outer white space."""
+    argv = ["bash", "-euo", "pipefail", "-c", command] if isinstance(command, str) else command
+    done = subprocess.run(argv, input=stdin, capture_output=True, timeout=timeout_s, check=False)
+    output = done.stdout.decode(errors="replace").strip()
+    if done.returncode != 0:
+        raise CommandError(f"{argv[-1]}: status {done.returncode}\n{output}\n{done.stderr.decode(errors='replace')}")
+    return output
+
+
+def wait_for(subject, probe, timeout_s=TIMEOUT_S):
+    """Calls `probe` until it returns a true value without a CommandError, and returns that value."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            if last := probe():
+                return last
+        except CommandError as error:
+            last = error
+        if crashes := emulator_crashes():
+            pytest.fail(crashes)
+        assert time.monotonic() < deadline, f"timed out waiting for {subject}: {last}"
+        time.sleep(2)
+
+
+def emulator_crashes():
+    """Describes the hosts whose QEMU has died. A host's software cannot cause that, so it is no product failure."""
+    crashed = [host for host in Machine.powered if host.qemu.poll() not in (None, 0)]
+    return "\n".join(f"the emulator of {host.name} died: {host.file('qemu.log').read_text()[-500:]}" for host in crashed)
+
+
+def has_nested_kvm():
+    parameters = Path("/sys/module").glob("kvm_*/parameters/nested")
+    return os.access("/dev/kvm", os.W_OK) and any(file.read_text().strip() in ("1", "Y") for file in parameters)
+
+
+class Machine:
+    """The host `hNUMBER` at 192.0.2.NUMBER. Its logs go to `directory`."""
+
+    powered = set()
+
+    def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1):
+        self.directory, self.number, self.image = directory, number, TARGET / release
+        self.name, self.address = f"h{number}", f"192.0.2.{number}"
+        self.numa_nodes, self.cpus = numa_nodes, cpus
+        run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
+
+    def file(self, extension):
+        return self.directory / f"{self.name}.{extension}"
+
+    def power_on(self):
+        socket, tap = Path(f"/run/{self.name}.nbd"), f"tap{self.number}"
+        socket.unlink(missing_ok=True)
+        # The cache filter is the drive's write cache: it passes data on only when the host flushes.
+        self.drive = subprocess.Popen([
+            "nbdkit", "--foreground", "--unix", socket, "--filter=cache", "--filter=fua",
+            "file", self.file("raw"), "cache=writeback", "fuamode=discard",
+        ])
+        wait_for("the drive", socket.exists)
+        run(f"ip link show {tap} || ip tuntap add {tap} mode tap; ip link set {tap} master lan up")
+        options = "-accel kvm -cpu host" if has_nested_kvm() else "-accel tcg -cpu EPYC,+svm,+npt"
+        options += f"""
+            -machine q35,kernel-irqchip=split -smp {self.cpus},sockets={self.numa_nodes} -m 4096
+            -uuid 6e657374-6564-4000-8000-00000000000{self.number} -nodefaults -display none
+            -device intel-iommu,intremap=on,caching-mode=on
+            -drive if=none,id=root,format=raw,file=nbd:unix:{socket} -device virtio-blk-pci,drive=root,addr=1
+            -netdev tap,id=lan,ifname={tap},script=no,downscript=no
+            -device virtio-net-pci,netdev=lan,addr=2,mac=52:54:00:00:01:0{self.number}
+            -device pcie-root-port,id=pcie1,chassis=1,addr=3 -device igb,bus=pcie1
+            -device virtio-rng-pci,addr=4 -device i6300esb,addr=5 -serial chardev:console"""
+        for node in range(self.numa_nodes):
+            options += f"""
+                -object memory-backend-ram,id=m{node},size={4096 // self.numa_nodes}M
+                -numa node,nodeid={node},memdev=m{node} -numa cpu,node-id={node},socket-id={node}"""
+        # The kernel's rate limit could hide AppArmor denials. The other options only speed up emulation.
+        kernel_options = f"root=/dev/vda ro console=ttyS0 quiet systemd.hostname={self.name} sysctl.kernel.printk_ratelimit=0"
+        with self.file("qemu.log").open("a") as log:
+            self.qemu = subprocess.Popen([
+                "qemu-system-x86_64", *options.split(),
+                "-kernel", self.image / "root/vmlinuz", "-initrd", self.image / "root/initrd.img",
+                "-append", f"{kernel_options} tsc=reliable no_timer_check mitigations=off kvm.halt_poll_ns=0",
+                "-chardev", f"file,id=console,append=on,path={self.file('console')}",
+            ], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        Machine.powered.add(self)
+
+    def cut_power(self):
+        """Stops the host at once. It loses its page cache and every write that its drive has not flushed."""
+        Machine.powered.discard(self)
+        for process in (self.qemu, self.drive):
+            process.kill()
+            process.wait()
+        subprocess.run([*self._ssh(), "-O", "exit"], capture_output=True, check=False)
+
+    def shut_down(self):
+        # The delay lets SSH return first.
+        self.run("systemd-run --on-active=1 --timer-property=AccuracySec=1 systemctl poweroff")
+        wait_for(f"{self.name} to power off", lambda: self.qemu.poll() == 0)
+        self.cut_power()
+
+    def boot_id(self):
+        """Waits until the host accepts a login, and returns the id of its current boot."""
+        return wait_for(f"{self.name} to boot", lambda: self.run("cat /proc/sys/kernel/random/boot_id"))
+
+    def run(self, script, **options):
+        """Runs a Bash script as root."""
+        return run([*self._ssh(), f"set -euo pipefail; {script}"], **options)
+
+    def upload(self, directory, *files):
+        for file in files:
+            self.run(f"mkdir -p {directory}; cat >{directory}/{file.name}", stdin=file.read_bytes())
+
+    def problems(self):
+        """Returns the AppArmor denials and unit failures since the last call, including those of earlier boots."""
+        journal = self.run("journalctl --quiet --output=short-iso --cursor-file=/root/cursor; sync /root/cursor /root")
+        with self.file("journal").open("a") as log:
+            print(journal, file=log)
+        found = re.findall(r'^.*(?:apparmor="DENIED"|systemd\[1\]: .*(?:Failed with result|ordering cycle)).*', journal, re.M)
+        return found + self.run("systemctl --failed --no-legend; systemctl reset-failed").splitlines()
+
+    def _ssh(self):
+        # Commands share one connection, because a login takes seconds under emulation.
+        options = f"""BatchMode=yes LogLevel=ERROR ConnectTimeout=30 ServerAliveInterval=20 StrictHostKeyChecking=no
+            UserKnownHostsFile=/dev/null ControlMaster=auto ControlPersist=yes ControlPath=/run/{self.name}.ssh"""
+        return ["ssh", "-Fnone", "-i", self.image / "key", *(f"-o{option}" for option in options.split()), f"root@{self.address}"]

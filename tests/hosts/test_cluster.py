@@ -1,0 +1,111 @@
+"""Networks, shared storage, migration and failover between hosts."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from fleet import DATA_DISK, Fleet
+from machine import OUTSIDE, ROOT, wait_for
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    with Fleet("cluster") as fleet, ThreadPoolExecutor() as threads:
+        hosts = [fleet.boot("trixie"), fleet.boot("trixie")]
+        fleet.start_member()
+        list(threads.map(lambda host: fleet.join(host, 'watchdog = "/dev/watchdog0"'), hosts))
+        yield fleet
+
+
+def migrate_with_data(fleet, vm, options=""):
+    source, boot, data = fleet.host_of(vm), fleet.boot_id(vm), fleet.write(vm)
+    fleet.migrate(vm, options)
+    assert fleet.host_of(vm) != source
+    assert (fleet.boot_id(vm), fleet.read(vm)) == (boot, data)
+
+
+def test_vxlan_and_vlan_connect_guests_and_security_groups_filter_them(fleet):
+    fleet.cli("network create overlay --vxlan --subnet 10.20.0.0/24")
+    fleet.cli("network create tagged --vlan 12 --uplink enp0s2 --subnet 10.30.0.0/24")
+    for vm, host in (("web", "h1"), ("db", "h2")):
+        fleet.create(vm, f"--network overlay --network tagged --host-label name={host} --label tier={vm}")
+        fleet.address(vm)
+        fleet.guest(vm, "network eth1")
+    addresses = [port["addresses"][0] for port in fleet.json("vm show db")["ports"]]
+    assert len(addresses) == 2
+    for address in addresses:
+        wait_for("a reply", lambda: fleet.guest("web", f"ping -c1 -W5 {address}"))
+    fleet.cli("security-group create db --selector tier=db --ingress tcp:7@tier=web")
+    for address in addresses:
+        wait_for("the filter", lambda: fleet.guest("web", f"ping -c3 -W5 {address} >/dev/null || echo blocked"))
+        assert fleet.guest("web", f"echo hello | nc -w 20 {address} 7") == "hello"
+
+
+def test_guest_migrates_on_nfs(fleet):
+    export, config = fleet.work / "export", fleet.work / "ganesha.conf"
+    export.mkdir()
+    config.write_text(f"""
+        NFS_CORE_PARAM {{ Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}
+        NFSv4 {{ Graceless = true; RecoveryRoot = "{fleet.work}"; Only_Numeric_Owners = true; }}
+        EXPORT {{
+            Export_Id = 1; Path = "{export}"; Pseudo = /pool;
+            Access_Type = RW; Squash = No_Root_Squash; SecType = sys; FSAL {{ Name = VFS; }}
+        }}""")
+    fleet.serve("nfs", "ganesha.nfsd", "-F", "-f", config, "-L", "STDOUT", "-p", "/run/ganesha.pid")
+    for host in fleet.hosts:
+        host.run(f"echo '{OUTSIDE}:/pool /nas nfs vers=4.2,hard,_netdev,nofail 0 0' >>/etc/fstab; mkdir /nas; mount /nas")
+    fleet.cli("pool create nas --shared /nas")
+    wait_for("the pool", lambda: fleet.json("pool show nas")["state"] == "ready")
+    fleet.create("db", "--pool nas")
+    migrate_with_data(fleet, "db")
+
+
+def test_guest_migrates_on_ceph(fleet):
+    key = fleet.work / "ceph/key"
+    fleet.serve("ceph", ROOT / "tests/scripts/lab/ceph.sh", key.parent, OUTSIDE)
+    wait_for("Ceph", key.exists)
+    fleet.cli(f"pool create ceph --rbd vms --monitor {OUTSIDE} --user novacron --key-file {key}")
+    wait_for("the pool", lambda: fleet.json("pool show ceph")["state"] == "ready")
+    fleet.create("db", "--pool ceph")
+    migrate_with_data(fleet, "db")
+    fleet.cli("vm delete db")
+    # Checking the pool would slow down the emulated hosts in the remaining tests.
+    wait_for("the pool's removal", lambda: fleet.cli("pool delete ceph"))
+
+
+def test_shutdown_migrates_one_guest_and_replicates_the_last_writes_of_another(fleet):
+    source, destination = fleet.hosts
+    fleet.cli("host cordon h2")
+    fleet.create("web", spec=DATA_DISK + 'on_host_shutdown = "migrate"')
+    fleet.create("db", "--replicate 1h --ha=restart", DATA_DISK)
+    fleet.cli("host uncordon h2")
+    wait_for("the replica", lambda: (fleet.json("vm show db").get("replica") or {}).get("at"))
+    boot, data = fleet.boot_id("web"), {vm: fleet.write(vm) for vm in ("web", "db")}
+    fleet.guest("db", "echo 45 >/delay")
+    source.shut_down()
+
+    wait_for("the failover", lambda: fleet.host_of("db") == destination)
+    assert {vm: fleet.read(vm) for vm in data} == data
+    fleet.guest("db", "test -s /disk/shutdown")
+    assert fleet.boot_id("web") == boot
+
+
+def test_watchdog_resets_a_host_whose_fencer_is_dead(fleet):
+    host = fleet.hosts[0]
+    fleet.create("db", "--ha=recreate --host-label name=h1")
+    boot, drop_in = host.boot_id(), "/run/systemd/system/novacron-fencer.service.d"
+    # The kill is no failure of the unit, and it must stay down.
+    host.run(f"""mkdir {drop_in}; printf '[Service]\\nRestart=no\\nSuccessExitStatus=KILL' >{drop_in}/test.conf
+        systemctl daemon-reload; sync; systemctl kill --signal=KILL novacron-fencer""")
+    wait_for("the reset", lambda: host.boot_id() != boot)
+    fleet.boot_id("db")
+
+
+def test_guest_migrates_from_debian_12_to_13(fleet):
+    fleet.join(fleet.boot("bookworm"))
+    for host in ("h1", "h2"):
+        fleet.cli(f"host cordon {host}")
+    fleet.create("db", spec=DATA_DISK + "cpus_max = 2")
+    for host in ("h1", "h2"):
+        fleet.cli(f"host uncordon {host}")
+    migrate_with_data(fleet, "db")
