@@ -2,10 +2,17 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use anyhow::{Result, ensure};
 use novacron_protocol::api::host::ResourceAmounts;
+use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::api::vm::VmView;
 use novacron_tests::lab::Lab;
+use novacron_tests::lab::counter::CounterVm;
+use novacron_tests::lab::federation::{Federation, FederationPlan, with_federation};
+use novacron_tests::lab::guest;
+use novacron_tests::lab::hypervisor::{Driver, virsh};
+use novacron_tests::lab::testing::CpuLoad;
 use novacron_tests::wait;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(180);
@@ -39,51 +46,43 @@ fn migrate(source: &Lab, destination: &Lab, options: &str) -> Result<VmView> {
     Ok(vm)
 }
 
+/// The guest verifies each MiB of its disk and memory once in this many rounds.
+const ROUNDS_PER_PASS: u64 = 32;
+
+/// Waits until the guest has verified all of its data again.
+fn verify_everything(lab: &Lab) -> Result<String> {
+    let worked = || Ok(guest::worked(&lab.fleet().console("db")?));
+    let start = wait::until("the guest to work", LIMIT, || {
+        worked().map(|rounds: u64| (rounds > 0).then_some(rounds))
+    })?;
+    wait::for_true("a full pass", LIMIT, || Ok(worked()? > start + ROUNDS_PER_PASS))?;
+    let console = lab.fleet().console("db")?;
+    ensure!(!console.contains(guest::DAMAGED), "{console}");
+    Ok(console)
+}
+
+#[test]
+fn writing_guest_migrates_there_and_back_without_losing_data() -> Result<()> {
+    let plan = FederationPlan::new("fedlive", Driver::Qemu);
+    let plan = FederationPlan { rtt: Duration::from_millis(100), ..plan };
+    with_federation(plan, CpuLoad::High, |Federation { east, west, .. }| {
+        east.fleet().import_worker("worker", &east.guest)?;
+        east.cli().run_line("vm create db --image worker --memory 256MiB --disk 32MiB")?;
+        verify_everything(east)?;
+        for (source, destination) in [(&*east, &*west), (&*west, &*east)] {
+            let before = guest::worked(&source.fleet().console("db")?);
+            let vm = migrate(source, destination, "--auto-converge")?;
+            ensure!(vm.state == VmStatus::Running, "{vm:?}");
+            let console = verify_everything(destination)?;
+            ensure!(guest::worked(&console) > before + ROUNDS_PER_PASS, "{console}");
+            ensure!(guest::boots(&console, &vm.meta.id.to_string()) == 1, "{console}");
+        }
+        Ok(())
+    })
+}
+
 mod long {
-    use anyhow::Context;
-    use novacron_protocol::api::vm::VmStatus;
-    use novacron_tests::lab::counter::CounterVm;
-    use novacron_tests::lab::federation::{Federation, FederationPlan, with_federation};
-    use novacron_tests::lab::guest;
-    use novacron_tests::lab::hypervisor::{Driver, virsh};
-    use novacron_tests::lab::testing::CpuLoad;
-
     use super::*;
-
-    /// The guest verifies each MiB of its disk and memory once in this many rounds.
-    const ROUNDS_PER_PASS: u64 = 32;
-
-    /// Waits until the guest has verified all of its data again.
-    fn verify_everything(lab: &Lab) -> Result<String> {
-        let worked = || Ok(guest::worked(&lab.fleet().console("db")?));
-        let start = wait::until("the guest to work", LIMIT, || {
-            worked().map(|rounds: u64| (rounds > 0).then_some(rounds))
-        })?;
-        wait::for_true("a full pass", LIMIT, || Ok(worked()? > start + ROUNDS_PER_PASS))?;
-        let console = lab.fleet().console("db")?;
-        ensure!(!console.contains(guest::DAMAGED), "{console}");
-        Ok(console)
-    }
-
-    #[test]
-    fn writing_guest_migrates_there_and_back_without_losing_data() -> Result<()> {
-        let plan = FederationPlan::new("fedlive", Driver::Qemu);
-        let plan = FederationPlan { rtt: Duration::from_millis(100), ..plan };
-        with_federation(plan, CpuLoad::High, |Federation { east, west, .. }| {
-            east.fleet().import_worker("worker", &east.guest)?;
-            east.cli().run_line("vm create db --image worker --memory 256MiB --disk 32MiB")?;
-            verify_everything(east)?;
-            for (source, destination) in [(&*east, &*west), (&*west, &*east)] {
-                let before = guest::worked(&source.fleet().console("db")?);
-                let vm = migrate(source, destination, "--auto-converge")?;
-                ensure!(vm.state == VmStatus::Running, "{vm:?}");
-                let console = verify_everything(destination)?;
-                ensure!(guest::worked(&console) > before + ROUNDS_PER_PASS, "{console}");
-                ensure!(guest::boots(&console, &vm.meta.id.to_string()) == 1, "{console}");
-            }
-            Ok(())
-        })
-    }
 
     #[test]
     fn stopped_vm_migrates_with_its_disk_and_user_data() -> Result<()> {

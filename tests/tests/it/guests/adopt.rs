@@ -100,6 +100,40 @@ fn assert_copied(lab: &Lab, host: usize, name: &str) -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn raw_disks_backing_files_and_uefi_variables_are_carried_over() -> Result<()> {
+    with_hosts("adopt", |lab| {
+        install(lab, "old", "debian11 --disk raw,boot.order=1 --disk overlay --watchdog i6300esb")?;
+        let refused = format!("{:#}", adopt(lab, "old").unwrap_err());
+        assert!(refused.contains("would drop: watchdog"), "{refused}");
+        adopt(lab, "old --force")?;
+        let refused = format!("{:#}", run(lab, "vm snapshot create old first").unwrap_err());
+        assert!(refused.contains("disk vda is raw"), "{refused}");
+        run(lab, "vm clone old hot --stopped")?;
+        assert_copied(lab, 0, "hot")?;
+        run(lab, "vm stop old --force")?;
+        run(lab, "vm clone old cold --stopped")?;
+        assert_copied(lab, 0, "cold")?;
+        run(lab, "vm start old")?;
+        run(lab, "vm migrate old")?;
+        assert_copied(lab, 1, "old")?;
+        for name in ["old", "hot", "cold"] {
+            run(lab, &format!("vm delete {name}"))?;
+        }
+
+        install(lab, "efi", "debian11 --disk qcow2 --boot uefi --tpm none")?;
+        let (space, original) = (&lab.hosts[0].space, query(lab, 0, "efi", "//nvram/text()")?);
+        adopt(lab, "efi")?;
+        // Change an unused part of the variable store after the adoption.
+        space.shell(&format!("echo marker | dd of={original} bs=1k seek=100 conv=notrunc"))?;
+        run(lab, "vm restart efi --force")?;
+        let copy = query(lab, 0, "efi", "//nvram/text()")?;
+        space.shell(&format!("rm {original}; grep marker {copy}"))?;
+        assert!(lab.fleet().vm("efi")?.spec.platform().secure_boot);
+        run(lab, "vm stop efi --force").map(drop)
+    })
+}
+
 mod long {
     use super::*;
 
@@ -139,44 +173,6 @@ mod long {
             assert_eq!(query(lab, 1, "old", "//nvram/text()")?, nvram);
             assert!(fs::exists(lab.dir().join("old/raw"))?, "the original disk was deleted");
             Ok(())
-        })
-    }
-
-    #[test]
-    fn raw_disks_backing_files_and_uefi_variables_are_carried_over() -> Result<()> {
-        with_hosts("adopt", |lab| {
-            install(
-                lab,
-                "old",
-                "debian11 --disk raw,boot.order=1 --disk overlay --watchdog i6300esb",
-            )?;
-            let refused = format!("{:#}", adopt(lab, "old").unwrap_err());
-            assert!(refused.contains("would drop: watchdog"), "{refused}");
-            adopt(lab, "old --force")?;
-            let refused = format!("{:#}", run(lab, "vm snapshot create old first").unwrap_err());
-            assert!(refused.contains("disk vda is raw"), "{refused}");
-            run(lab, "vm clone old hot --stopped")?;
-            assert_copied(lab, 0, "hot")?;
-            run(lab, "vm stop old --force")?;
-            run(lab, "vm clone old cold --stopped")?;
-            assert_copied(lab, 0, "cold")?;
-            run(lab, "vm start old")?;
-            run(lab, "vm migrate old")?;
-            assert_copied(lab, 1, "old")?;
-            for name in ["old", "hot", "cold"] {
-                run(lab, &format!("vm delete {name}"))?;
-            }
-
-            install(lab, "efi", "debian11 --disk qcow2 --boot uefi --tpm none")?;
-            let (space, original) = (&lab.hosts[0].space, query(lab, 0, "efi", "//nvram/text()")?);
-            adopt(lab, "efi")?;
-            // Change an unused part of the variable store after the adoption.
-            space.shell(&format!("echo marker | dd of={original} bs=1k seek=100 conv=notrunc"))?;
-            run(lab, "vm restart efi --force")?;
-            let copy = query(lab, 0, "efi", "//nvram/text()")?;
-            space.shell(&format!("rm {original}; grep marker {copy}"))?;
-            assert!(lab.fleet().vm("efi")?.spec.platform().secure_boot);
-            run(lab, "vm stop efi --force").map(drop)
         })
     }
 }

@@ -19,31 +19,27 @@ const MARKER: &str = "marker-4f1c";
 const SCRIPT: &str = "#!/bin/sh\necho marker-4f1c | tr a-z A-Z\n";
 const LIMIT: Duration = Duration::from_secs(240);
 
-mod long {
-    use super::*;
+#[test]
+fn guest_gets_user_data_after_rotation_after_restore_and_offline() -> Result<()> {
+    let plan = Plan { name: "secrets".to_owned(), members: 3, hosts: 1, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        prepare(lab)?;
+        rotate(&lab.fleet(), "file:")?;
+        let fleet = back_up_and_restore(lab)?;
 
-    #[test]
-    fn guest_gets_user_data_after_rotation_after_restore_and_offline() -> Result<()> {
-        let plan = Plan { name: "secrets".to_owned(), members: 3, hosts: 1, driver: Driver::Qemu };
-        testing::with_lab(plan, CpuLoad::High, |lab| {
-            prepare(lab)?;
-            rotate(&lab.fleet(), "file:")?;
-            let fleet = back_up_and_restore(lab)?;
-
-            // Without the seed image, the agent can take the user-data only from its journal.
-            let id = fleet.vm("late")?.meta.id.to_string();
-            lab.members[0].daemon.kill()?;
-            let host = &mut lab.hosts[0];
-            host.power_off()?;
-            let console = host.console_file(&id)?;
-            fs::write(&console, "")?;
-            fs::remove_file(host.vm_dir(&id).join("seed.iso"))?;
-            host.power_on()?;
-            wait::for_true("the guest to boot offline", LIMIT, || {
-                Ok(String::from_utf8_lossy(&fs::read(&console)?).contains(&MARKER.to_uppercase()))
-            })
+        // Without the seed image, the agent can take the user-data only from its journal.
+        let id = fleet.vm("late")?.meta.id.to_string();
+        lab.members[0].daemon.kill()?;
+        let host = &mut lab.hosts[0];
+        host.power_off()?;
+        let console = host.console_file(&id)?;
+        fs::write(&console, "")?;
+        fs::remove_file(host.vm_dir(&id).join("seed.iso"))?;
+        host.power_on()?;
+        wait::for_true("the guest to boot offline", LIMIT, || {
+            Ok(String::from_utf8_lossy(&fs::read(&console)?).contains(&MARKER.to_uppercase()))
         })
-    }
+    })
 }
 
 mod integrations {

@@ -3,5 +3,6 @@
 mod dedicated;
 mod forecast;
 mod groups;
+mod planning;
 mod rebalance;
 mod rules;
