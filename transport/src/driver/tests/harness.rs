@@ -514,7 +514,8 @@ impl SimPeer {
                 if self.state().handle_tunnel_opened(now, &tunnel) {
                     let mut network = network.borrow_mut();
                     network.tunnels += 1;
-                    network.tunnel = Some(([100, 0, 0, 1], network.tunnels).into());
+                    network.tunnel =
+                        Some(([0x100_u16, 0, 0, 0, 0, 0, 0, 1], network.tunnels).into());
                 }
             }
             None => self.state().handle_no_tunnel(now),
