@@ -363,9 +363,9 @@ fn send(
 }
 
 /// Returns how long the server may take to verify an uploaded image of this size. Assumes that the
-/// server reads from a slow disk (20 MB/s).
+/// server is a small and busy machine (2 MB/s).
 fn verification_timeout(size: ByteCount) -> Duration {
-    Duration::from_secs(size.0 / 20_000_000)
+    Duration::from_secs(size.0 / 2_000_000)
 }
 
 /// Whether the upload may succeed on another member after this error.
