@@ -60,6 +60,9 @@ pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
 /// Time after which disk counters are queried again although an earlier query still hangs.
 const DISK_QUERY_RETRY: Duration = Duration::from_secs(1800);
 
+/// How long a call waits for the KVM probe of another.
+const PROBE_WAIT: Duration = Duration::from_secs(120);
+
 /// Driver for one libvirt URI.
 pub struct Libvirt {
     uri: String,
@@ -70,6 +73,8 @@ pub struct Libvirt {
     connection: Mutex<Option<Arc<Connection>>>,
     /// The domain type (KVM or TCG), cached after the first probe.
     domain_type: Mutex<Option<DomainType>>,
+    /// Held during the first probe. After a boot, every VM would otherwise start its own probe guest.
+    probing: Mutex<()>,
     copy_pauses: CopyPauses,
     /// When the unfinished query of disk counters began, if there is one.
     disk_query: Mutex<Option<Instant>>,
@@ -86,6 +91,7 @@ impl Libvirt {
             sink,
             connection: Mutex::new(None),
             domain_type: Mutex::new(None),
+            probing: Mutex::new(()),
             copy_pauses: CopyPauses::default(),
             disk_query: Mutex::new(None),
             powering_off: Arc::default(),
@@ -160,10 +166,12 @@ impl Libvirt {
 
     /// Returns the domain type, probing for KVM on the first call.
     fn domain_type(&self, connection: &Connection) -> CallResult<DomainType> {
-        match self.known_type() {
-            Some(known) => Ok(known),
-            None => self.find_type(connection),
+        if let Some(known) = self.known_type() {
+            return Ok(known);
         }
+        // A hung probe must not block its callers forever, so they then run their own.
+        let _probing = self.probing.try_lock_for(PROBE_WAIT);
+        self.known_type().map_or_else(|| self.find_type(connection), Ok)
     }
 
     fn known_type(&self) -> Option<DomainType> {
@@ -175,8 +183,6 @@ impl Libvirt {
             _ if self.uri.starts_with("test:") => DomainType::Test,
             Acceleration::Kvm => DomainType::Kvm,
             Acceleration::Tcg => DomainType::Tcg,
-            // Probe KVM without holding a lock: running the probe twice is cheap, but a hung probe
-            // would block every caller that waits for the lock.
             Acceleration::Auto => match why_no_kvm(connection)? {
                 None => DomainType::Kvm,
                 Some(why) => {
@@ -213,8 +219,8 @@ impl Hypervisor for Libvirt {
         self.call(|connection| {
             let domain_type = match self.known_type() {
                 // After a fallback to TCG, probe again, because KVM may have been fixed.
-                Some(known) if known != DomainType::Tcg => known,
-                _ => self.find_type(connection)?,
+                Some(DomainType::Tcg) => self.find_type(connection)?,
+                _ => self.domain_type(connection)?,
             };
             let node = connection.node()?;
             let name = match domain_type {
