@@ -512,7 +512,8 @@ impl VmReconciler {
             self.counts.restarts = self.counts.restarts.max(self.desired.restarts);
             self.scheduled_restart = None;
         }
-        if let Some(action) = self.next_action() {
+        // An action runs only once, and would time out while the hypervisor is busy with the start.
+        if let Some(action) = self.next_action().filter(|_| !self.is_starting_up) {
             self.counts.actions_started = action.number;
             self.action = Some(action);
         }

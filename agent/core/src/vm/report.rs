@@ -13,7 +13,7 @@ impl VmReconciler {
     pub fn observed(&self) -> ObservedVm {
         let (state, reason) = match &self.retry {
             Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
-            _ if self.state == VmPhase::Blocked && self.is_starting_up => {
+            _ if self.reported_state == VmState::Paused && self.is_starting_up => {
                 (VmState::Preparing, "the hypervisor is starting the guest")
             }
             Some(retry) => (self.reported_state, &*retry.reason),
