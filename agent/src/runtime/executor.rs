@@ -297,6 +297,10 @@ impl Executor {
         self.calls.spawn(vm, async move {
             let holder = copier.clone();
             let _hold = blocking::run(move || holder.hold(vm)).await;
+            let desired = match infer_disks_created(copier.clone(), desired).await {
+                Ok(desired) => desired,
+                Err(error) => return error.into_outcome(),
+            };
             if let Err(error) = copier.load_shared_state(&desired).await {
                 return HypervisorError::from(error).into_outcome();
             }
@@ -403,6 +407,25 @@ async fn prepare(
     }
     vms.make(desired, images).await?;
     Ok(TaskOutcome::Done)
+}
+
+/// Sets `disks_created` if the VM has a domain. The control plane sets it only with the VM's next
+/// change, and the local record is lost together with the VM's directory.
+async fn infer_disks_created(
+    copier: DiskCopier,
+    mut vm: Arc<DesiredVm>,
+) -> Result<Arc<DesiredVm>, HypervisorError> {
+    blocking::run(move || {
+        if vm.migration_role.is_resident() && !vm.disks_created {
+            match copier.hypervisor.definition(vm.id) {
+                Ok(_) => Arc::make_mut(&mut vm).disks_created = true,
+                Err(HypervisorError::NotFound) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(vm)
+    })
+    .await
 }
 
 #[cfg(test)]

@@ -143,6 +143,22 @@ fn restore_cannot_overtake_a_backup_and_replaces_a_missing_disk() -> Result<()> 
     })
 }
 
+#[test]
+fn unchanged_vm_does_not_restart_without_its_directory() -> Result<()> {
+    testing::TWO_HOSTS.run(|lab| {
+        let fleet = lab.fleet();
+        fleet.import_disk("sector", &lab.guest)?;
+        fleet.create("db", "sector")?;
+        let vm = fleet.vm("db")?;
+        let (id, host) = (vm.meta.id.to_string(), lab.host(vm.host.unwrap().name.as_str())?);
+        fs::remove_dir_all(host.vm_dir(&id))?;
+        host.space.shell("kill -9 $(cat /run/libvirt/qemu/db.pid)")?;
+        wait::for_true("the VM to fail", LIMIT, || {
+            Ok(fleet.cli.run_line("vm show db")?.contains("disk root is missing"))
+        })
+    })
+}
+
 /// Writes a fixed pattern to `disk`, or reads and verifies it, depending on `verb`.
 fn qemu_io(verb: &str, disk: &Path) -> Result<()> {
     let command = format!("{verb} -P 0x5a 64k 64k");
