@@ -31,12 +31,20 @@ pub(super) fn validate(
 ) -> HypervisorResult<bool> {
     match vms.saved_revision(vm.id).map_err(failed)? {
         None => Ok(false),
-        Some(revision) if revision == vm.revision && hypervisor.is_saved(vm.id)? => Ok(true),
+        // A host that is cut off learns of a failover only from the shared pool.
+        Some(revision)
+            if revision == vm.revision
+                && !vms.is_taken_over(vm)?
+                && hypervisor.is_saved(vm.id)? =>
+        {
+            Ok(true)
+        }
         Some(_) => discard(vms, hypervisor, vm.id).map(|()| false),
     }
 }
 
 /// Handles the result of a start. Memory that QEMU cannot load must not keep the VM down.
+/// Another failure, such as a missing bridge, would also prevent a boot, so the memory is kept.
 pub(super) fn after_start(
     vms: &VmFiles,
     hypervisor: &dyn Hypervisor,
@@ -49,7 +57,7 @@ pub(super) fn after_start(
             // The guest is running already. This sets its clock, which stopped at the save.
             hypervisor.resume(vm)
         }
-        (Some(_), Err(HypervisorError::Refused(cause))) => {
+        (Some(_), Err(HypervisorError::Refused(cause))) if is_load_failure(&cause) => {
             discard(vms, hypervisor, vm)?;
             Err(HypervisorError::Busy(format!(
                 "cannot continue the saved guest, so it will boot: {cause}"
@@ -57,6 +65,13 @@ pub(super) fn after_start(
         }
         (_, started) => started,
     }
+}
+
+/// Neither libvirt nor QEMU has an error code for this. QEMU loads saved memory as a migration.
+fn is_load_failure(cause: &str) -> bool {
+    ["migration", "loading state", "image magic", "save image", "CPU"]
+        .iter()
+        .any(|it| cause.contains(it))
 }
 
 fn discard(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId) -> HypervisorResult<()> {

@@ -85,6 +85,17 @@ impl VmFiles {
         self.mark_state_current(vm)
     }
 
+    /// Returns whether another host has used the shared disks of `vm` since this host got the VM.
+    pub(crate) fn is_taken_over(&self, vm: &DesiredVm) -> StorageResult<bool> {
+        for pool in self.shared_pools(vm) {
+            let state = read_state(&*self.dirs.require(Some(pool))?, vm.id)?;
+            if state.is_some_and(|state| state.epoch > vm.epoch) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     fn install_state(&self, vm: VmId, state: SharedVmState, images: &ImageStore) -> io::Result<()> {
         self.add_pools(vm, &state.pools.iter().collect())?;
         self.set_firmware(vm, &state.firmware)?;
