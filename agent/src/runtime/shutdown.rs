@@ -7,6 +7,7 @@ use novacron_agent_core::HostReconciler;
 use novacron_daemon::{clock, systemd};
 use novacron_protocol::VmId;
 use novacron_protocol::host::HypervisorHealth;
+use novacron_protocol::storage::replica::ReplicaStatus;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_transport::Links;
@@ -42,8 +43,8 @@ impl ShutdownDriver {
         }
         tracing::info!("the host is shutting down; stopping guests");
         let begin = |core: &mut HostReconciler| core.begin_shutdown(clock::since_boot());
-        let leaving = with_reconciler(&self.inputs_tx, begin).await.unwrap_or_default();
-        tokio::spawn(evacuate(leaving, Arc::clone(&self.links), self.inputs_tx.clone()));
+        with_reconciler(&self.inputs_tx, begin).await;
+        tokio::spawn(evacuate(Arc::clone(&self.links), self.inputs_tx.clone()));
         if timeout(GUESTS_TIMEOUT, self.stop_guests()).await != Ok(true) {
             tracing::error!("cannot stop all guests before the host shuts down");
         }
@@ -74,12 +75,13 @@ impl ShutdownDriver {
         false
     }
 
-    /// Waits until each replica has the last writes of its guest, or its update has failed. The VM may
-    /// fail over to that replica while this host is down.
+    /// Waits until each replica has the last writes of its guest. The VM may fail over to
+    /// that replica while this host is down.
     async fn await_replicas(&self) {
         let is_pending = |job: &ReplicationJob| {
             job.request == ReplicationJob::AT_SHUTDOWN
-                && !self.statuses_rx.borrow().contains_key(&job.vm.id)
+                && self.statuses_rx.borrow().get(&job.vm.id)
+                    != Some(&ReplicaStatus::Synced(job.request))
         };
         while self.jobs_rx.borrow().values().any(is_pending) {
             systemd::delay_stop(STALL_TIMEOUT, "updating replicas");
@@ -89,8 +91,13 @@ impl ShutdownDriver {
 }
 
 /// Requests the migrations one after another, so that each choice of a host knows the earlier ones.
-async fn evacuate(vms: Vec<VmId>, links: Arc<Links>, inputs_tx: mpsc::Sender<LoopInput>) {
-    for vm in vms {
+async fn evacuate(links: Arc<Links>, inputs_tx: mpsc::Sender<LoopInput>) {
+    let poll = |core: &mut HostReconciler| core.poll_evacuation(clock::since_boot());
+    while let Some(next) = with_reconciler(&inputs_tx, poll).await {
+        let Some(vm) = next else {
+            sleep(POLL_INTERVAL).await;
+            continue;
+        };
         if let Err(reason) = request_migration(vm, &links).await {
             tracing::warn!(%vm, reason, "cannot migrate the VM; shutting it down instead");
             with_reconciler(&inputs_tx, move |core| core.handle_evacuation_refused(vm)).await;

@@ -82,12 +82,14 @@ fn guest_that_was_not_saved_is_shut_down() {
 
 #[test]
 fn guest_is_shut_down_if_its_migration_is_refused_or_never_starts() {
-    let mut host = host_with(&[On, On], |vms| {
+    let mut host = host_with(&[On, On, On], |vms| {
         vms.iter_mut().for_each(|vm| vm.spec.on_host_shutdown = OnHostShutdown::Migrate);
     });
-    assert_eq!(host.begin_shutdown(MS), [vm_id(1), vm_id(2)]);
+    host.begin_shutdown(MS);
+    assert_eq!([(); 3].map(|()| host.poll_evacuation(MS)), [Some(vm_id(1)), Some(vm_id(2)), None]);
     host.handle_evacuation_refused(vm_id(1));
     expect_tasks(&mut host, "shutdown", &[1]);
+    assert_eq!(host.poll_evacuation(MS * 20_000), Some(vm_id(3)));
     host.advance_shutdown(MS * 31_000);
     assert_eq!(tasks(&mut host), [(vm_id(2), "shutdown")]);
 }
