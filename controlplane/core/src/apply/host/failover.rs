@@ -127,8 +127,12 @@ impl Transaction<'_> {
         }
         vm.status.host = None;
         vm.status.add_former_host(from);
-        vm.status.seen = None;
-        vm.status.disks_created = false;
+        // Shared disks follow the VM. The lost host may not have created one that was just attached.
+        let is_current =
+            |defined| defined > Generation(0) && defined >= vm.status.hardware_revision;
+        vm.status.disks_created =
+            vm.status.seen.take().is_some_and(|seen| is_current(seen.defined))
+                && self.are_disks_shared(&vm);
         vm.status.detached.clear();
         vm.status.held_memory = ByteCount::ZERO;
         if vm.status.replicas.complete().is_some() {
