@@ -148,7 +148,11 @@ impl Libvirtd {
         fs::write(etc.join("libvirtd.conf"), libvirtd_conf(space.net.name()))?;
         fs::write(etc.join("qemu.conf"), QEMU_CONF)?;
         let mut argv = space.entry()?;
-        argv.extend(["libvirtd", "--listen"].map(str::to_owned));
+        // libvirt 9.0 discards its capability cache if CPUID has changed, and leaf 0x1f of newer Intel
+        // CPUs differs between cores. It therefore always starts on the same one.
+        let cpus = allowed_cpus()?;
+        let first = cpus.split([',', '-']).next().unwrap_or_default();
+        argv.extend(["taskset", "--cpu-list", first, "libvirtd", "--listen"].map(str::to_owned));
         let log = space.dir().join("libvirtd.log");
         let pid_file = space.dir().join("run/libvirtd.pid");
         let mut libvirtd = Self { daemon: Daemon::new("libvirtd", argv, &log), pid_file };
@@ -192,12 +196,21 @@ impl Libvirtd {
         let description = format!("libvirtd in {} to answer", space.net.name());
         wait::for_true(&description, READY_LIMIT, || {
             self.daemon.expect_running()?;
-            domains(space).map(|_| true)
+            domains(space)?;
+            let pid = self.pid().context("libvirtd has exited")?.to_string();
+            process::run("taskset", &["-acp", &allowed_cpus()?, &pid]).map(|_| true)
         })?;
         // Make libvirt probe and cache QEMU's capabilities now. The probe takes seconds, and the
         // agent would otherwise have to wait for it.
         virsh(space, &["domcapabilities", "--virttype", "qemu"]).map(drop)
     }
+}
+
+/// Returns the CPUs that this process may use, such as `0-3,8`.
+fn allowed_cpus() -> Result<String> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+    Ok(list.context("read the CPU affinity")?.trim().to_owned())
 }
 
 /// Every domain that libvirt has on this host, running or only defined.
