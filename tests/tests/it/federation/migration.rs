@@ -46,37 +46,22 @@ fn migrate(source: &Lab, destination: &Lab, options: &str) -> Result<VmView> {
     Ok(vm)
 }
 
-/// The guest verifies each MiB of its disk and memory once in this many rounds.
-const ROUNDS_PER_PASS: u64 = 32;
-
-/// Waits until the guest has verified all of its data again.
-fn verify_everything(lab: &Lab) -> Result<String> {
-    let worked = || Ok(guest::worked(&lab.fleet().console("db")?));
-    let start = wait::until("the guest to work", LIMIT, || {
-        worked().map(|rounds: u64| (rounds > 0).then_some(rounds))
-    })?;
-    wait::for_true("a full pass", LIMIT, || Ok(worked()? > start + ROUNDS_PER_PASS))?;
-    let console = lab.fleet().console("db")?;
-    ensure!(!console.contains(guest::DAMAGED), "{console}");
-    Ok(console)
-}
-
 #[test]
-fn writing_guest_migrates_there_and_back_without_losing_data() -> Result<()> {
-    let plan = FederationPlan::new("fedlive", Driver::Qemu);
-    let plan = FederationPlan { rtt: Duration::from_millis(100), ..plan };
+fn stopped_vm_migrates_with_its_disk_and_user_data() -> Result<()> {
+    let plan = FederationPlan::new("fedcold", Driver::Qemu);
     with_federation(plan, CpuLoad::High, |Federation { east, west, .. }| {
-        east.fleet().import_worker("worker", &east.guest)?;
-        east.cli().run_line("vm create db --image worker --memory 256MiB --disk 32MiB")?;
-        verify_everything(east)?;
+        // The image travels with the VM, although its name is taken at the destination.
+        west.fleet().import_disk("os", &west.guest)?;
+        let db = CounterVm::create(east, "")?;
         for (source, destination) in [(&*east, &*west), (&*west, &*east)] {
-            let before = guest::worked(&source.fleet().console("db")?);
-            let vm = migrate(source, destination, "--auto-converge")?;
-            ensure!(vm.state == VmStatus::Running, "{vm:?}");
-            let console = verify_everything(destination)?;
-            ensure!(guest::worked(&console) > before + ROUNDS_PER_PASS, "{console}");
-            ensure!(guest::boots(&console, &vm.meta.id.to_string()) == 1, "{console}");
+            source.cli().run_line("vm stop db --force")?;
+            let acknowledged = db.acknowledged(source, 0)?;
+            let vm = migrate(source, destination, "")?;
+            ensure!(vm.state == VmStatus::Stopped, "{vm:?}");
+            destination.cli().run_line("vm start db")?;
+            db.expect_boot(destination, 0, acknowledged)?;
         }
+        ensure!(west.fleet().images()?.len() == 2 && east.fleet().images()?.len() == 1);
         Ok(())
     })
 }
@@ -84,22 +69,37 @@ fn writing_guest_migrates_there_and_back_without_losing_data() -> Result<()> {
 mod long {
     use super::*;
 
+    /// The guest verifies each MiB of its disk and memory once in this many rounds.
+    const ROUNDS_PER_PASS: u64 = 32;
+
+    /// Waits until the guest has verified all of its data again.
+    fn verify_everything(lab: &Lab) -> Result<String> {
+        let worked = || Ok(guest::worked(&lab.fleet().console("db")?));
+        let start = wait::until("the guest to work", LIMIT, || {
+            worked().map(|rounds: u64| (rounds > 0).then_some(rounds))
+        })?;
+        wait::for_true("a full pass", LIMIT, || Ok(worked()? > start + ROUNDS_PER_PASS))?;
+        let console = lab.fleet().console("db")?;
+        ensure!(!console.contains(guest::DAMAGED), "{console}");
+        Ok(console)
+    }
+
     #[test]
-    fn stopped_vm_migrates_with_its_disk_and_user_data() -> Result<()> {
-        let plan = FederationPlan::new("fedcold", Driver::Qemu);
+    fn writing_guest_migrates_there_and_back_without_losing_data() -> Result<()> {
+        let plan = FederationPlan::new("fedlive", Driver::Qemu);
+        let plan = FederationPlan { rtt: Duration::from_millis(100), ..plan };
         with_federation(plan, CpuLoad::High, |Federation { east, west, .. }| {
-            // The image travels with the VM, although its name is taken at the destination.
-            west.fleet().import_disk("os", &west.guest)?;
-            let db = CounterVm::create(east, "")?;
+            east.fleet().import_worker("worker", &east.guest)?;
+            east.cli().run_line("vm create db --image worker --memory 256MiB --disk 32MiB")?;
+            verify_everything(east)?;
             for (source, destination) in [(&*east, &*west), (&*west, &*east)] {
-                source.cli().run_line("vm stop db --force")?;
-                let acknowledged = db.acknowledged(source, 0)?;
-                let vm = migrate(source, destination, "")?;
-                ensure!(vm.state == VmStatus::Stopped, "{vm:?}");
-                destination.cli().run_line("vm start db")?;
-                db.expect_boot(destination, 0, acknowledged)?;
+                let before = guest::worked(&source.fleet().console("db")?);
+                let vm = migrate(source, destination, "--auto-converge")?;
+                ensure!(vm.state == VmStatus::Running, "{vm:?}");
+                let console = verify_everything(destination)?;
+                ensure!(guest::worked(&console) > before + ROUNDS_PER_PASS, "{console}");
+                ensure!(guest::boots(&console, &vm.meta.id.to_string()) == 1, "{console}");
             }
-            ensure!(west.fleet().images()?.len() == 2 && east.fleet().images()?.len() == 1);
             Ok(())
         })
     }

@@ -72,40 +72,19 @@ impl<'a> TestVm<'a> {
 }
 
 #[test]
-fn guests_on_two_hosts_are_filtered() -> Result<()> {
-    let plan = Plan { name: "filter".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+fn security_group_blocks_and_allows_traffic_on_an_overlay() -> Result<()> {
+    let plan = Plan { name: "allow".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
     testing::with_lab(plan, CpuLoad::High, |lab| {
         lab.start_network_services()?;
-        let lab = &*lab;
         lab.fleet().import_with_disk("tiny", &lab.guest, guest::WITH_DHCP)?;
         cli(lab, "network create apps --vxlan --nat --subnet 10.2.0.0/24")?;
-        cli(lab, "security-group create db --selector role=db --ingress tcp:7@role=web")?;
+        cli(lab, "security-group create db --selector role=db --ingress icmp@role=web")?;
         let web = TestVm::create(lab, "default", "web", 1, 11)?;
-        let other = TestVm::create(lab, "default", "other", 1, 12)?;
-        // These pings would find a gap in the rules at the start or during a migration.
-        other.shell("ping -q -i 0.05 10.2.0.13 &")?;
         let db = TestVm::create(lab, "default", "db", 2, 13)?;
-
-        web.eventually(&db.echo())?;
-        other.shell(&format!("! {}", db.echo()))?;
-        db.eventually(&other.echo())?;
-        connections_survive_migration(&web, &db)?;
-        other.shell(&format!("! {}", db.echo()))?;
-        ensure!(db.pings_received()? == 0, "a blocked ping arrived");
-        cli(lab, "security-group allow db --ingress icmp@10.2.0.0/28")?;
-        wait::for_true("the pings to arrive", LIMIT, || Ok(db.pings_received()? > 0))?;
-        other.shell("killall ping")?;
-
-        spoofed_packets_are_dropped(&other, &web, &db)?;
-        cli(lab, "security-group allow db --egress icmp@role=web")?;
-        db.eventually(&format!("! {}", web.echo()))?;
-        db.eventually("ping -c 1 -W 2 web")?;
-        web.eventually(&db.echo())?;
-        cli(lab, "security-group delete db")?;
-        db.eventually(&web.echo())?;
-        cli(lab, "vm delete other")?;
-        projects_are_isolated(&web, &db)?;
-        nics_are_hot_plugged(&web)
+        web.eventually("ping -c 1 -W 2 db")?;
+        web.shell(&format!("! {}", db.echo()))?;
+        cli(lab, "security-group allow db --ingress tcp:7@role=web")?;
+        web.eventually(&db.echo())
     })
 }
 
@@ -187,6 +166,44 @@ fn check_packets(kernel: &str) -> Result<()> {
 
 mod long {
     use super::*;
+
+    #[test]
+    fn guests_on_two_hosts_are_filtered() -> Result<()> {
+        let plan = Plan { name: "filter".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+        testing::with_lab(plan, CpuLoad::High, |lab| {
+            lab.start_network_services()?;
+            let lab = &*lab;
+            lab.fleet().import_with_disk("tiny", &lab.guest, guest::WITH_DHCP)?;
+            cli(lab, "network create apps --vxlan --nat --subnet 10.2.0.0/24")?;
+            cli(lab, "security-group create db --selector role=db --ingress tcp:7@role=web")?;
+            let web = TestVm::create(lab, "default", "web", 1, 11)?;
+            let other = TestVm::create(lab, "default", "other", 1, 12)?;
+            // These pings would find a gap in the rules at the start or during a migration.
+            other.shell("ping -q -i 0.05 10.2.0.13 &")?;
+            let db = TestVm::create(lab, "default", "db", 2, 13)?;
+
+            web.eventually(&db.echo())?;
+            other.shell(&format!("! {}", db.echo()))?;
+            db.eventually(&other.echo())?;
+            connections_survive_migration(&web, &db)?;
+            other.shell(&format!("! {}", db.echo()))?;
+            ensure!(db.pings_received()? == 0, "a blocked ping arrived");
+            cli(lab, "security-group allow db --ingress icmp@10.2.0.0/28")?;
+            wait::for_true("the pings to arrive", LIMIT, || Ok(db.pings_received()? > 0))?;
+            other.shell("killall ping")?;
+
+            spoofed_packets_are_dropped(&other, &web, &db)?;
+            cli(lab, "security-group allow db --egress icmp@role=web")?;
+            db.eventually(&format!("! {}", web.echo()))?;
+            db.eventually("ping -c 1 -W 2 web")?;
+            web.eventually(&db.echo())?;
+            cli(lab, "security-group delete db")?;
+            db.eventually(&web.echo())?;
+            cli(lab, "vm delete other")?;
+            projects_are_isolated(&web, &db)?;
+            nics_are_hot_plugged(&web)
+        })
+    }
 
     #[test]
     fn packets_are_filtered_by_the_running_kernel() -> Result<()> {
