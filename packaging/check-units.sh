@@ -22,7 +22,7 @@ check() {
 check 1.1 novacron-controlplane.service
 # Runs as root, with access to the network, /dev/kvm and /proc, and can read any disk file and
 # change the owner of disks in shared directories. It can write to a pool in any data directory.
-check 2.8 novacron-agent.service
+check 2.6 novacron-agent.service
 # Needs only network access and /proc.
 check 1.2 novacron-cloud-agent.service
 # Can kill any process and feed a watchdog; has no network access.
