@@ -17,16 +17,11 @@ fn host_with(states: &[DomainState], edit: impl FnOnce(&mut [DesiredVm])) -> Hos
 
 fn observe(host: &mut HostReconciler, states: &[DomainState]) {
     let domains = states.iter().zip(1..).map(|(state, id)| DomainInfo::new(vm_id(id), *state));
-    let domains = Vec::from_iter(domains);
-    host.handle_domain_event(MS, vm_id(1));
-    let mut next = actions(host);
-    if next.is_empty() {
-        // An earlier observation is still under way.
-        host.handle_observed(MS, &domains);
-        next = actions(host);
-    }
-    assert_eq!(next, [HostAction::Observe]);
-    host.handle_observed(MS, &domains);
+    // Polls are at least 10 ms apart.
+    let now = host.poller.now() + MS * 10;
+    host.handle_domain_event(now, vm_id(1));
+    assert_eq!(actions(host), [HostAction::Observe]);
+    host.handle_observed(now, &Vec::from_iter(domains));
 }
 
 /// Advances the shutdown, and completes the `expected` task for each of the VMs `ids`.
