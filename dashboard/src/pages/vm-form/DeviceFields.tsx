@@ -83,7 +83,14 @@ function DiskOptions({
         <SelectField label="Bus" {...bus} onChange={changeBus} />
         <SelectField
           label="Cache mode"
-          {...disk.choice("cache", ["auto", "writeback", "none", "writethrough", "directsync", "unsafe"])}
+          {...disk.choice("cache", [
+            "auto",
+            "writeback",
+            "none",
+            "writethrough",
+            "directsync",
+            "unsafe",
+          ])}
         />
         <NumberField label="IOPS limit" min={1} {...limits.number("iops")} />
         <SizeField label="Throughput limit per second" {...limits.number("bytes_per_second")} />
