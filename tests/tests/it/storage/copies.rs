@@ -41,7 +41,7 @@ fn clones_exports_backups_moves_and_migrations_keep_every_byte() -> Result<()> {
                 if state == "running" {
                     source.change()?;
                 }
-                cli.run_line(format!("vm migrate source {target}").trim())?;
+                source.migrate(target)?;
                 source.compare_vm("source").with_context(|| format!("migrate {state} {target}"))?;
             }
             if state == "running" {
@@ -53,7 +53,7 @@ fn clones_exports_backups_moves_and_migrations_keep_every_byte() -> Result<()> {
         let before = source.content.clone();
         cli.run_line("vm start source")?;
         source.change()?;
-        cli.run_line("vm migrate source")?;
+        source.migrate("")?;
         source.compare_vm("source").context("migrate with a snapshot")?;
         cli.run_line("vm stop source --force")?;
         cli.run_line("vm snapshot revert source before")?;
@@ -141,6 +141,14 @@ impl SourceVm<'_> {
         }
         self.lab.guest_shell("source", &(script.join("\n") + "\nsync /dev/vda"))?;
         self.compare_vm("source").context("the original")
+    }
+
+    /// Migrates the VM, and waits until its old copy is gone, which the next migration requires.
+    fn migrate(&self, options: &str) -> Result<()> {
+        self.lab.cli().run_line(format!("vm migrate source {options}").trim())?;
+        wait::for_true("the cleanup", LIMIT, || {
+            Ok(self.lab.fleet().vm("source")?.migration.is_none())
+        })
     }
 
     fn compare_vm(&self, name: &str) -> Result<()> {
