@@ -156,7 +156,7 @@ pub struct CdDrive {
 }
 
 /// Settings of a VM's root disk.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskOptions {
@@ -174,6 +174,18 @@ pub struct DiskOptions {
     pub pci_slot: Option<u8>,
 }
 
+impl Default for DiskOptions {
+    fn default() -> Self {
+        let (cache, limits) = (default_disk_cache(), IoLimits::default());
+        Self { bus: None, cache, pool: None, limits, slot: None, pci_slot: None }
+    }
+}
+
+/// The mode of a disk whose spec omits it. Unlike a pool's default, this one is fixed by API v1.
+const fn default_disk_cache() -> DiskCache {
+    DiskCache::Writeback
+}
+
 /// An additional disk of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -188,7 +200,7 @@ pub struct DataDisk {
     #[serde(default)]
     pub bus: Option<DiskBus>,
     /// QEMU cache mode.
-    #[serde(default)]
+    #[serde(default = "default_disk_cache")]
     pub cache: DiskCache,
     /// Name of a storage pool. Defaults to the VM's own directory.
     #[serde(default)]

@@ -97,7 +97,7 @@ const BUS: Field = optional("bus", Choice(&["virtio", "scsi", "sata", "ide"]));
 const CACHE: Field = defaulted(
     "cache",
     Choice(&["auto", "writeback", "none", "writethrough", "directsync", "unsafe"]),
-    r#""auto""#,
+    r#""writeback""#,
 );
 const POOL: Field = optional("pool", Text);
 const LIMITS: Field =

@@ -4,8 +4,6 @@ use novacron_protocol::encoding::tagged;
 use novacron_protocol::limits::{GROUP_NAME_LEN_MAX, GROUPS_MAX};
 use novacron_protocol::scheduling::group::{GroupScaling, InstanceGroupSpec, InstanceHealth};
 use novacron_protocol::storage::image::ImageBoot;
-use novacron_protocol::vm::DiskCache;
-use novacron_protocol::vm::VmSpec;
 use novacron_protocol::vm::{SpecError, StopMode, TargetState};
 use novacron_protocol::{Digest, LogIndex, Name, ObjectId, OperationId, VmId};
 use uuid::Uuid;
@@ -46,7 +44,7 @@ impl Lifecycle for InstanceGroupSpec {
         let outcome = tx.replace(old, new, format!("{old} updated"));
         if was != is {
             tx.update_group(new.id, |status| {
-                if needs_replacement(&was.template, &is.template) || was.spread != is.spread {
+                if was.template != is.template || was.spread != is.spread {
                     status.revision = Some(revision);
                 }
                 let limits = is.autoscale.filter(|_| was.size == is.size);
@@ -256,17 +254,4 @@ impl Transaction<'_> {
 
 fn invalid(SpecError { field, message }: SpecError) -> Rejection {
     Rejection::invalid(&field, format!("{field} {message}"))
-}
-
-/// Whether a change of the template replaces the instances. Release 0.2.0 stored an omitted `cache`
-/// as `writeback`, so an unchanged manifest now differs in that.
-fn needs_replacement(old: &VmSpec, new: &VmSpec) -> bool {
-    let mut old = old.clone();
-    let disks = old.disks.iter_mut().zip(&new.disks).map(|(old, new)| (&mut old.cache, new.cache));
-    for (old, new) in disks.chain([(&mut old.root.cache, new.root.cache)]) {
-        if (*old, new) == (DiskCache::Writeback, DiskCache::Auto) {
-            *old = new;
-        }
-    }
-    old != *new
 }

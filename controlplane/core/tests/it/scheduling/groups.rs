@@ -19,7 +19,6 @@ use novacron_protocol::scheduling::group::{
 };
 use novacron_protocol::scheduling::rules::FailureDomain;
 use novacron_protocol::storage::volume::Volume;
-use novacron_protocol::vm::DiskCache;
 use novacron_protocol::vm::{DataDisk, ObservedVm, StopMode, TargetState, VmSpec, VmState};
 use novacron_protocol::{ByteCount, HostId, Labels, ObjectId, VcpuCount, VolumeId};
 
@@ -179,14 +178,6 @@ fn rolling_update_stays_within_surge_and_unavailable() {
         assert_eq!(world.instances_max, 4 + max_surge as usize);
         assert_eq!(world.available_min, 4 - max_unavailable as usize);
     }
-}
-
-#[test]
-fn new_default_cache_mode_replaces_no_instance() {
-    let mut world = World::new(2, |spec| spec.template.root.cache = DiskCache::Writeback);
-    world.edit(|spec| spec.template.root.cache = DiskCache::default());
-    world.run(500);
-    assert_eq!(world.numbers(), [1, 2]);
 }
 
 #[test]
