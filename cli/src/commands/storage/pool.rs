@@ -99,7 +99,7 @@ struct SettingsArgs {
     /// Accept disks up to this percentage of a shared pool's capacity [default: 100]
     #[arg(long, value_name = "PERCENT")]
     overcommit: Option<u32>,
-    /// Use this cache mode for disks that set none: auto, none, writeback, writethrough or directsync
+    /// Use this cache mode for disks that set auto: auto, none, writeback, writethrough or directsync
     /// [default: auto]
     #[arg(long, value_name = "MODE")]
     cache: Option<DiskCache>,
