@@ -109,7 +109,7 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
       <ListField label="Projects" hint="Separated by commas; empty for all" {...bind("projects")} />
       <SelectField
         label="Cache mode"
-        hint="For disks that set none; auto uses direct I/O where possible"
+        hint="For disks that set auto; auto uses direct I/O where possible"
         options={CACHE_MODES.map((value) => ({ value, label: value }))}
         value={spec.cache ?? "auto"}
         onChange={(cache) => setSpec({ ...spec, cache: cache as Schema<"DiskCache"> })}
