@@ -253,10 +253,16 @@ fn apparmor() -> Option<HostFinding> {
 }
 
 /// Checks that the running agent may write to `dirs`, by looking through its sandbox. Returns `None`
-/// if systemd runs no agent.
+/// if systemd has never started it, as on a host that has not joined.
 fn sandbox(dirs: &[PathBuf]) -> Option<HostFinding> {
-    let query = ["show", "novacron-agent", "--value", "-pMainPID"];
-    let pid = output(Command::new("systemctl").args(query)).ok()?.parse::<NonZeroU32>().ok()?;
+    let property = |name| {
+        output(Command::new("systemctl").args(["show", "novacron-agent", "--value", "-p", name]))
+    };
+    property("ConditionResult").ok().filter(|has_joined| has_joined == "yes")?;
+    let Ok(pid) = property("MainPID").ok()?.parse::<NonZeroU32>() else {
+        let result = Err::<&str, _>("the service is not running, so its sandbox was not tested");
+        return Some(HostFinding::recommend("systemd", result, "check again once it runs"));
+    };
     let result = dirs.iter().filter_map(|dir| dir.canonicalize().ok()).try_for_each(|dir| {
         let inside = PathBuf::from(format!("/proc/{pid}/root{}", dir.display()));
         let inode = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
