@@ -54,6 +54,9 @@ pub struct HostInventory {
     /// Set if the host is an account and region of a cloud.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud: Option<Box<CloudOffer>>,
+    /// Whether the host is stopping its guests in order to power off or reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_shutting_down: bool,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -78,6 +81,7 @@ impl HostInventory {
             address: None,
             volumes: Vec::new(),
             cloud: None,
+            is_shutting_down: false,
         }
     }
 

@@ -64,6 +64,9 @@ impl Agent {
                 self.update_storage();
             }
             let replicas = self.replication.sync(&self.core);
+            if let Some(inventory) = &mut self.inventory {
+                inventory.is_shutting_down = self.core.is_shutting_down();
+            }
             let inventory = self.inventory.as_ref();
             if self.reporter.send_changes(uplink, &self.core, inventory, replicas)
                 == LeaderSession::New
@@ -554,6 +557,7 @@ impl Agent {
             address: self.config.advertise.or_else(seen),
             volumes: self.volumes_rx.borrow().clone(),
             cloud,
+            is_shutting_down: self.core.is_shutting_down(),
         }
     }
 

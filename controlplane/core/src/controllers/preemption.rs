@@ -8,7 +8,6 @@ use novacron_protocol::{HostId, LogIndex, VmId};
 
 use crate::command::{Command, VmCommand};
 use crate::controllers::locked_keys::LockedKeys;
-use crate::resources::host::Host;
 use crate::resources::vm::{Vm, VmKey};
 use crate::scheduler::{self, preemption};
 use crate::state::State;
@@ -104,9 +103,8 @@ fn restarts(state: &State, mut busy: BTreeSet<HostId>) -> Vec<Command> {
     };
     let mut waiting: Vec<&Vm> = state.preempted().filter(is_waiting).collect();
     waiting.sort_by_key(|vm| Reverse(vm.spec.priority));
-    let is_open = |host: &&Host| host.is_connected() && host.spec.cordon.is_none();
     let restart = |vm: &Vm| {
-        let host = state.host_of(vm).filter(is_open)?;
+        let host = state.host_of(vm).filter(|host| host.is_schedulable())?;
         let fits = preemption::reasons_against_restart(state, vm).is_empty();
         (fits && busy.insert(host.meta.id))
             .then(|| VmCommand::RestartPreempted { vm: vm.meta.id }.into())

@@ -248,6 +248,15 @@ impl Host {
         self.status.connectivity == Connectivity::Connected
     }
 
+    pub fn is_shutting_down(&self) -> bool {
+        self.status.inventory.as_ref().is_some_and(|inventory| inventory.is_shutting_down)
+    }
+
+    /// Whether the host accepts further VMs, if it has room for them.
+    pub fn is_schedulable(&self) -> bool {
+        self.is_connected() && self.spec.cordon.is_none() && !self.is_shutting_down()
+    }
+
     /// The address at which other hosts reach this host's agent.
     pub fn address(&self) -> Option<std::net::SocketAddr> {
         self.status.inventory.as_ref()?.address

@@ -85,8 +85,7 @@ pub(crate) fn first_fit(
 /// Returns a test for the hosts on which the hard rules would let `vm` start from a replica.
 pub(crate) fn suits_replica<'a>(state: &'a State, vm: &'a Vm) -> impl Fn(&Host) -> bool + 'a {
     let kinds = [RuleKind::Affinity, RuleKind::AntiAffinity];
-    let is_open =
-        |id| state.host(id).is_some_and(|it| it.is_connected() && it.spec.cordon.is_none());
+    let is_open = |id| state.host(id).is_some_and(Host::is_schedulable);
     let others: BTreeSet<_> = kinds
         .into_iter()
         .flat_map(|kind| related(state, vm, kind))

@@ -29,6 +29,8 @@ pub enum FilterReason {
     NotConnected(Connectivity),
     #[error("it is cordoned: {0}")]
     Cordoned(String),
+    #[error("it is shutting down")]
+    ShuttingDown,
     #[error("its agent has not reported an inventory")]
     NoInventory,
     #[error("it lacks the label {key}={value}")]
@@ -181,6 +183,7 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
     };
     reasons.retain(|reason| match reason {
         FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
+        FilterReason::ShuttingDown => false,
         // A VM that is already on the host may stay, despite a taint or an unusable CPU model.
         FilterReason::Platform(_) | FilterReason::Rule(_) => false,
         // The same holds for a network that has failed. `reasons_against_growth` checks new ones.
@@ -241,6 +244,8 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
     };
     let mut reasons = common_reasons(vm, host, used.as_ref().unwrap_or(&host.status.allocated));
     reasons.retain(|reason| !is_busy(reason));
+    // A reboot is no reason to copy the disks again to another host.
+    reasons.retain(|reason| known.is_none() || *reason != FilterReason::ShuttingDown);
     reasons.extend(dedicated::shortage_if_empty(&vm.spec, host).map(FilterReason::Dedicated));
     if vm.hosts().any(|its| its == host.meta.id) {
         reasons.insert(0, FilterReason::CurrentHost);
@@ -341,6 +346,9 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
     }
     if let Some(reason) = &host.spec.cordon {
         reasons.push(FilterReason::Cordoned(reason.clone()));
+    }
+    if host.is_connected() && host.is_shutting_down() {
+        reasons.push(FilterReason::ShuttingDown);
     }
     reasons.extend(rules::taint_conflicts(vm, host).map(FilterReason::Rule));
     if host.status.needs_resync {

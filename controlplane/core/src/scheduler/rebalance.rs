@@ -85,7 +85,7 @@ pub fn plan(state: &State, inputs: &PlanInputs<'_>) -> RebalancePlan {
 /// Returns the available hosts with usable metrics, and notes on missing metrics.
 fn measure(state: &State, inputs: PlanInputs<'_>) -> (Vec<MeasuredHost>, Vec<String>) {
     let (mut all, mut notes) = (Vec::new(), Vec::new());
-    for host in state.own_hosts().filter(|host| host.is_connected() && host.spec.cordon.is_none()) {
+    for host in state.own_hosts().filter(|host| host.is_schedulable()) {
         match MeasuredHost::new(state, inputs, host) {
             Ok(measured) => {
                 if !measured.is_complete {

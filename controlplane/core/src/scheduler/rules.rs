@@ -327,9 +327,8 @@ pub(crate) fn related<'a>(
 /// Whether `host` makes its domains count for the spread of `vm`. Unavailable hosts do not, or the
 /// loss or drain of one domain would block all others.
 fn is_eligible(vm: &Vm, host: &Host) -> bool {
-    host.is_connected()
+    host.is_schedulable()
         && host.cloud().is_some() == (vm.spec.placement.cloud == CloudPolicy::Explicit)
-        && host.spec.cordon.is_none()
         && vm.spec.host_labels.first_missing_in(&host.meta.labels).is_none()
         && tolerates(vm, host)
 }

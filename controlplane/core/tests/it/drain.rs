@@ -262,3 +262,19 @@ fn host_may_evacuate_only_its_own_vms_whose_policy_is_to_migrate() {
     let may = |(from, n)| drain::evacuation(&lab.state, host(from), vm(n)).is_ok();
     assert_eq!([(1, 1), (2, 1), (1, 2)].map(may), [true, false, false]);
 }
+
+#[test]
+fn evacuation_avoids_hosts_that_are_shutting_down_too() {
+    let mut lab = lab(1);
+    let spec = VmSpec { on_host_shutdown: OnHostShutdown::Migrate, ..*new_vm(1, "vm-1").spec };
+    lab.edit(1, spec, 800).unwrap();
+    let mut destination_after = |n, is_shutting_down| {
+        let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
+        inventory.is_shutting_down = is_shutting_down;
+        lab.apply(Command::Host(HostCommand::SetInventory { host: host(n), inventory })).unwrap();
+        drain::evacuation(&lab.state, host(1), vm(1)).map(|(_, destination)| destination)
+    };
+    assert_eq!(destination_after(2, true), Ok(host(3)));
+    assert!(destination_after(3, true).unwrap_err().contains("it is shutting down"));
+    assert_eq!(destination_after(2, false), Ok(host(2)));
+}

@@ -127,6 +127,7 @@ pub(crate) fn inventory() -> HostInventory {
         pool_reports: Vec::new(),
         managed_networks: None,
         cloud: None,
+        is_shutting_down: false,
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),
             networks: [local_name("default")].into(),

@@ -31,9 +31,8 @@ pub(super) struct HostRow {
 impl HostRow {
     fn new(cluster: &ClusterShape, host: &Host, load: ForecastLoad) -> Self {
         Self {
-            is_open: host.is_connected()
+            is_open: host.is_schedulable()
                 && host.cloud().is_none()
-                && host.spec.cordon.is_none()
                 && (host.status.allocated.vms as usize) < VMS_PER_HOST_MAX,
             space: HostSpace::new(cluster, host, &host.status.allocated),
             threads: threads_of(host),

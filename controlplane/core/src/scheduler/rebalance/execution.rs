@@ -4,6 +4,7 @@
 use novacron_protocol::scheduling::rebalance::{PlannedMove, RebalanceMode};
 use novacron_protocol::{Millis, Timestamp};
 
+use crate::resources::host::Host;
 use crate::resources::scheduling::rebalance::ActivePlan;
 use crate::resources::vm::Vm;
 use crate::resources::vm::migration::MigrationReadiness;
@@ -89,7 +90,7 @@ pub(super) fn is_movable(state: &State, vm: &Vm, at: Timestamp) -> bool {
         && vm.status.preemption.is_none()
         && vm.status.migration.is_none()
         && vm.status.migrated_at.is_none_or(|last| at >= last + cooldown)
-        && state.host_of(vm).is_some_and(|it| it.is_connected() && it.spec.cordon.is_none())
+        && state.host_of(vm).is_some_and(Host::is_schedulable)
         && state.open_operation_of(vm.meta.id).is_none()
         && matches!(
             vm.readiness(&state.observed(vm)),
