@@ -40,9 +40,3 @@ mod watched;
 
 #[cfg(test)]
 mod testing;
-
-/// The version of this program. `NOVACRON_VERSION` overrides it at build time.
-pub const VERSION: &str = match option_env!("NOVACRON_VERSION") {
-    Some(version) => version,
-    None => env!("CARGO_PKG_VERSION"),
-};

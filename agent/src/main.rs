@@ -18,7 +18,7 @@ use novacron_protocol::wire::join_token::JoinToken;
 
 /// Run the VMs that the NovaCron control plane assigns to this host
 #[derive(Parser)]
-#[command(name = "novacron-agent", version = novacron_agent::VERSION)]
+#[command(name = "novacron-agent", version = novacron_daemon::version())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

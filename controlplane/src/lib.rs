@@ -27,9 +27,3 @@ mod threads;
 pub mod tls;
 
 pub use novacron_daemon::clock;
-
-/// The version of this program. `NOVACRON_VERSION` overrides it at build time.
-pub const VERSION: &str = match option_env!("NOVACRON_VERSION") {
-    Some(version) => version,
-    None => env!("CARGO_PKG_VERSION"),
-};

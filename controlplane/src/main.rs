@@ -32,7 +32,7 @@ const REMOVED: u8 = 77;
 
 /// Run a control-plane member of a NovaCron cluster.
 #[derive(Debug, Parser)]
-#[command(name = "novacron-controlplane", version = novacron_controlplane::VERSION, propagate_version = true)]
+#[command(name = "novacron-controlplane", version = novacron_daemon::version(), propagate_version = true)]
 struct Arguments {
     /// Read this configuration file; `controlplane.d/*.toml` beside it and NOVACRON_* variables
     /// override it

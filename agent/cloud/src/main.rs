@@ -19,7 +19,7 @@ use novacron_protocol::wire::join_token::JoinToken;
 
 /// Run the VMs that the NovaCron control plane assigns to an account and region of Amazon EC2
 #[derive(Parser)]
-#[command(name = "novacron-cloud-agent", version = novacron_agent::VERSION)]
+#[command(name = "novacron-cloud-agent", version = novacron_daemon::version())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

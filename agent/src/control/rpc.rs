@@ -96,7 +96,7 @@ impl RpcHandler {
             exports,
             file_readers: Arc::new(Semaphore::new(backup_files::FILE_READERS_MAX)),
             maintenance: StepServer::default(),
-            upgrades: UpgradeHandler::new(UpgradeComponent::Agent, crate::VERSION),
+            upgrades: UpgradeHandler::new(UpgradeComponent::Agent, novacron_daemon::version()),
         }
     }
 

@@ -82,7 +82,7 @@ impl Uplink {
         members: &[MemberAddress],
         rpc_handler: RpcHandler,
     ) -> std::io::Result<(Self, mpsc::Receiver<LinkEvent>, mpsc::Receiver<ControlMessage>)> {
-        let software = format!("novacron-agent {}", crate::VERSION);
+        let software = format!("novacron-agent {}", novacron_daemon::version());
         let options =
             EndpointOptions { software, tcp: TcpListen::Enabled, ..EndpointOptions::default() };
         let wildcard = wildcard_for(members.iter().map(|member| &member.cluster));

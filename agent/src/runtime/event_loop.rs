@@ -543,7 +543,7 @@ impl Agent {
         let seen = || uplink.own_address().or_else(|| self.inventory.as_ref()?.address);
         HostInventory {
             name: self.name.clone(),
-            agent_version: crate::VERSION.to_owned(),
+            agent_version: novacron_daemon::version().to_owned(),
             capacity,
             hypervisor: host_info.description,
             cpu: HostCpu { architecture: std::env::consts::ARCH.into(), threads: host_info.cpus.0 },

@@ -127,7 +127,7 @@ fn about(
     let cluster = state.cluster().expect("backups start only in an initialised cluster");
     BackupManifest {
         format: FORMAT,
-        release: crate::VERSION.to_owned(),
+        release: novacron_daemon::version().to_owned(),
         cluster: cluster.id,
         name: cluster.name.clone(),
         taken_at: at,

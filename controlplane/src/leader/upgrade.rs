@@ -43,7 +43,8 @@ impl UpgradeService {
         blobs: BlobStore,
         requests: Arc<RequestCounts>,
     ) -> Self {
-        let handler = UpgradeHandler::new(UpgradeComponent::ControlPlane, crate::VERSION);
+        let handler =
+            UpgradeHandler::new(UpgradeComponent::ControlPlane, novacron_daemon::version());
         Self { cluster, peers, blobs, requests, handler }
     }
 

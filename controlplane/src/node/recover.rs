@@ -187,7 +187,7 @@ async fn ensure_unreachable(
     others: &[(MemberId, Name, DialAddress)],
 ) -> Result<(), RecoverError> {
     let options = EndpointOptions {
-        software: format!("novacron-controlplane {}", crate::VERSION),
+        software: format!("novacron-controlplane {}", novacron_daemon::version()),
         connect_timeout: PROBE_TIMEOUT,
         ..EndpointOptions::default()
     };

@@ -412,7 +412,7 @@ fn bind(
     raft_runtime: &Runtime,
 ) -> Result<Endpoint, MemberError> {
     let options = EndpointOptions {
-        software: format!("novacron-controlplane {}", crate::VERSION),
+        software: format!("novacron-controlplane {}", novacron_daemon::version()),
         tcp: TcpListen::Enabled,
         members_runtime: Some(raft_runtime.clone()),
         ..EndpointOptions::default()

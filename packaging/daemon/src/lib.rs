@@ -11,3 +11,11 @@ pub mod trace;
 pub mod upgrade;
 
 pub use clock::Clock;
+
+/// Returns the version of this program. `NOVACRON_VERSION` overrides it at build time.
+// Inlining would spread the text over machine instructions. As data, it can be edited by the upgrade
+// test on stock hosts, which saves that test a second release build.
+#[inline(never)]
+pub fn version() -> &'static str {
+    option_env!("NOVACRON_VERSION").unwrap_or(env!("CARGO_PKG_VERSION"))
+}

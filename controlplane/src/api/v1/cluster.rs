@@ -123,7 +123,7 @@ fn cluster_view(ctx: &RequestContext, state: &State) -> Result<ClusterView, ApiE
         committed: status.committed,
         applied: state.applied(),
         counts: counts(state),
-        version: crate::VERSION.to_owned(),
+        version: novacron_daemon::version().to_owned(),
         protocol: Some(ProtocolVersions { cluster: state.version().0, member: SUPPORTED.newest.0 }),
     };
     Ok(view)

@@ -82,7 +82,7 @@ impl SpanBatches {
         let resource = Resource::builder_empty()
             .with_service_name(service)
             .with_attribute(KeyValue::new("service.instance.id", instance.to_owned()))
-            .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+            .with_attribute(KeyValue::new("service.version", crate::version()))
             .build();
         Self { spans_rx, resource: (&resource).into() }
     }
