@@ -4,6 +4,8 @@
 use std::env;
 use std::fs;
 use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -235,6 +237,11 @@ fn runs_only_on_its_host(lab: &Lab, vm: &VmView) -> Result<bool> {
     Ok(vm.state == VmStatus::Running)
 }
 
+/// Returns the space that a sparse file uses, or 0 if it does not exist.
+fn allocated_bytes(file: &Path) -> u64 {
+    fs::metadata(file).map_or(0, |metadata| metadata.blocks() * 512)
+}
+
 fn host_of(vm: &VmView) -> Result<String> {
     Ok(vm.host.as_ref().context("VM has no host")?.name.to_string())
 }
@@ -353,7 +360,7 @@ fn migrate_under_faults(default_rounds: u32) -> Result<()> {
         let home = lab.host(&host_of(&fleet.vm(VM)?)?)?;
         let disk = home.boot_disk(&uuid);
         process::output(&mut home.space.command("qemu-img", &["check", &disk.to_string_lossy()])?)?;
-        ensure!(fs::metadata(&disk)?.len() > 1 << 20, "disk lacks the guest's writes");
+        ensure!(allocated_bytes(&disk) > 1 << 20, "disk lacks the guest's writes");
         Ok(())
     })
 }
@@ -635,11 +642,7 @@ mod long {
             // copy.
             limit_bandwidth(lab, &from, 64)?;
             fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
-            let has_half = || {
-                let arrived =
-                    fs::metadata(destination.boot_disk(&uuid)).map_or(0, |file| file.len());
-                Ok(arrived > NOISE_BYTES / 2)
-            };
+            let has_half = || Ok(allocated_bytes(&destination.boot_disk(&uuid)) > NOISE_BYTES / 2);
             wait::for_true("half of the disk to arrive", LIMIT, has_half)?;
             lab.network.cut(destination.number)?;
             wait::for_true("the migration to abort", LIMIT, || {
