@@ -76,7 +76,7 @@ class Machine:
     def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1):
         self.directory, self.number, self.image = directory, number, TARGET / release
         self.name, self.address = f"h{number}", f"192.0.2.{number}"
-        self.release, self.numa_nodes, self.cpus = release, numa_nodes, cpus
+        self.numa_nodes, self.cpus = numa_nodes, cpus
         run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
 
     def file(self, extension):

@@ -37,10 +37,7 @@ def test_guest_has_dhcp_dns_nat_consoles_and_hot_plug(fleet):
     fleet.cli("vm disk resize web data 8MiB")
     wait_for("the larger disk", lambda: fleet.guest("web", f"blockdev --getsize64 {DATA_DEVICE}") == str(8 << 20))
     fleet.cli("vm disk limit web data --iops 321")
-    domain = fleet.hosts[0].run("virsh dumpxml web")
-    assert "iops_sec>321<" in domain
-    # Both disks have the I/O thread, except with the QEMU of Debian 12.
-    assert domain.count("iothread='1'") == (2 if fleet.hosts[0].release == "trixie" else 0)
+    assert "iops_sec>321<" in fleet.hosts[0].run("virsh dumpxml web")
     fleet.cli("vm nic attach web default")
     wait_for("the second NIC", lambda: fleet.guest("web", "ip link show eth1"))
 

@@ -45,23 +45,3 @@ pub fn extend_sparsely(path: &Path, size: ByteCount) -> io::Result<()> {
     // Direct I/O needs an aligned length.
     file.set_len((file.metadata()?.len() + size.0).next_multiple_of(64 << 10))
 }
-
-/// Whether a guest of this machine type, such as `pc-q35-10.0`, may have an I/O thread.
-///
-/// QEMU 7.2 aborted in tests with one, and 10.0 is the oldest version that passed. The machine type
-/// decides, because a guest keeps its thread when it migrates to any QEMU that has the type.
-pub(crate) fn allows_io_thread(machine: &str) -> bool {
-    let major = machine.rsplit('-').next().and_then(|it| it.split('.').next()?.parse::<u32>().ok());
-    major >= Some(10)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_machine_types_of_qemu_10_and_later_allow_an_io_thread() {
-        assert!(["pc-q35-10.0", "pc-i440fx-11.1", "virt-10.2"].into_iter().all(allows_io_thread));
-        assert!(!["pc-q35-7.2", "pc-i440fx-2.12", "q35"].into_iter().any(allows_io_thread));
-    }
-}

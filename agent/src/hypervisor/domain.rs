@@ -25,8 +25,6 @@ pub struct DomainSpec {
     /// Number of reverts and in-place restores, each of which changes the generation id.
     pub rollbacks: u32,
     pub hardware_version: HardwareVersion,
-    /// Whether the virtio disks use an I/O thread.
-    pub has_io_thread: bool,
     pub cpus: VcpuCount,
     /// Maximum number of vCPUs that can be hot-plugged.
     pub cpus_max: VcpuCount,
@@ -148,7 +146,6 @@ impl DomainSpec {
             epoch: 0,
             rollbacks: 0,
             hardware_version: HardwareVersion::V1,
-            has_io_thread: false,
             cpus,
             cpus_max: cpus,
             memory,

@@ -305,10 +305,7 @@ fn render_controllers(xml: &mut XmlWriter, spec: &DomainSpec) {
 
 fn render_scsi_controller(xml: &mut XmlWriter, spec: &DomainSpec, address: PciAddress) {
     let model = ("model", spec.platform.scsi_controller.as_str());
-    xml.open("controller", &[("type", "scsi"), ("index", "0"), model]);
-    tuning::render_scsi_driver(xml, spec);
-    address.render(xml);
-    xml.close("controller");
+    render_pci_device(xml, "controller", &[("type", "scsi"), ("index", "0"), model], address);
 }
 
 fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
@@ -564,8 +561,7 @@ mod tests {
 
     #[test]
     fn renders_hardware_version_2() {
-        let mut spec =
-            DomainSpec { hardware_version: HardwareVersion::V2, has_io_thread: true, ..spec() };
+        let mut spec = DomainSpec { hardware_version: HardwareVersion::V2, ..spec() };
         spec.disks[0].cache = DiskCache::None;
         insta::assert_snapshot!("hardware_version_2", rendered(&spec, DomainType::Kvm));
     }

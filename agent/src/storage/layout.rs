@@ -32,11 +32,10 @@ use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_protocol::vm::{
-    CdDrive, CloudInit, DataDisk, DesiredVm, DiskRetention, HardwareVersion, Nic, OsProfile,
+    CdDrive, CloudInit, DataDisk, DesiredVm, DiskRetention, Nic, OsProfile,
 };
 use novacron_protocol::{Name, VmId};
 
-use crate::disk::tuning::allows_io_thread;
 use crate::disk::{StorageError, StorageResult, allocated_bytes};
 use crate::files::make_dir;
 use crate::hypervisor::binding::HostBinding;
@@ -174,10 +173,6 @@ impl VmFiles {
             epoch: vm.epoch,
             rollbacks: vm.rollbacks,
             hardware_version: vm.hardware_version(),
-            has_io_thread: pin.is_some_and(|pin| {
-                pin.hardware_version >= HardwareVersion::V2
-                    && allows_io_thread(pin.machine.as_str())
-            }),
             cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
             memory_max: spec.memory_limit(),
             cpu_model: pin.map(|pin| &pin.cpu_model).or(spec.cpu_model.as_ref()).cloned(),

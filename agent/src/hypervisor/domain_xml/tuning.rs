@@ -2,7 +2,7 @@
 //! gives the reasons for each.
 
 use novacron_protocol::Digest;
-use novacron_protocol::vm::{Chipset, DiskBus, HardwareVersion, NicModel, ScsiController};
+use novacron_protocol::vm::{Chipset, HardwareVersion, NicModel};
 use uuid::Uuid;
 
 use super::pci::PciAddress;
@@ -12,8 +12,6 @@ use crate::disk::tuning::{METADATA_CACHE_BYTES, aio_mode};
 use crate::hypervisor::domain::{DomainDisk, DomainNic, DomainSpec, NicLink};
 use crate::hypervisor::xml::{Attributes, XmlWriter};
 
-/// All disks share one I/O thread, so that hot-plug never has to add or remove one.
-const IO_THREAD: (&str, &str) = ("iothread", "1");
 /// Each queue costs a kernel thread on the host and two interrupt vectors in the guest.
 const NIC_QUEUES_MAX: u32 = 8;
 
@@ -27,9 +25,6 @@ fn is_tuned_x86(spec: &DomainSpec) -> bool {
 
 /// Renders the children of `domain`.
 pub(super) fn render_domain(xml: &mut XmlWriter, spec: &DomainSpec) {
-    if spec.has_io_thread {
-        xml.leaf("iothreads", &[], "1");
-    }
     if is_tuned_x86(spec) {
         // libvirt would generate a new id at every start, because the domain is then redefined. A
         // domain controller takes each new id for a restore.
@@ -86,9 +81,9 @@ pub(super) fn render_disk_driver(
     if !is_tuned(spec) {
         return xml.empty("driver", common);
     }
+    // There is no I/O thread. With one, QEMU 7.2 aborted, and guests' disks hung under QEMU 10.0.2.
     let mut attributes = common.to_vec();
     attributes.extend(disk.location.file().map(|_| ("io", aio_mode(disk.cache))));
-    attributes.extend((spec.has_io_thread && disk.bus == DiskBus::Virtio).then_some(IO_THREAD));
     xml.open("driver", &attributes);
     if disk.format == DiskFormat::Qcow2 {
         xml.open("metadata_cache", &[]);
@@ -96,12 +91,6 @@ pub(super) fn render_disk_driver(
         xml.close("metadata_cache");
     }
     xml.close("driver");
-}
-
-pub(super) fn render_scsi_driver(xml: &mut XmlWriter, spec: &DomainSpec) {
-    if spec.has_io_thread && spec.platform.scsi_controller == ScsiController::VirtioScsi {
-        xml.empty("driver", &[IO_THREAD]);
-    }
 }
 
 pub(super) fn render_nic_driver(xml: &mut XmlWriter, nic: &DomainNic, spec: &DomainSpec) {

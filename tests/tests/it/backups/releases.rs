@@ -82,7 +82,7 @@ fn verify(lab: &Lab) -> Result<()> {
     })?;
     lab.fleet().wait_state("db", VmStatus::Running, LIMIT)?;
     let xml = virsh(&host.space, &["dumpxml", "db"])?;
-    for added in ["iothread", "genid", "i6300esb", "freePageReporting", "cache='none'"] {
+    for added in ["genid", "i6300esb", "freePageReporting", "cache='none'"] {
         ensure!(!xml.contains(added), "the VM has got {added}");
     }
     cli.run_line("vm stop db --force")?;

@@ -53,8 +53,6 @@ impl Connection {
             note("cpus", domain.set_vcpus_flags(spec.cpus.0, sys::VIR_DOMAIN_VCPU_LIVE).map(drop));
         }
         let xml = domain.xml_desc(0)?;
-        // After a repin, new devices must fit the hardware with which the guest was started.
-        let spec = &DomainSpec { has_io_thread: xml.contains("<iothreads>"), ..spec.clone() };
         match replaced::check(&xml, spec) {
             Ok(()) => {
                 self.claim_disks(spec.vm, spec.epoch, &spec.locations())?;
