@@ -164,7 +164,9 @@ fn drills_abort_and_their_faults_end() -> Result<()> {
         let unwatched = [("kind: vms-running, selector: { app: shop }", "kind: leader")];
         let mut drill = spawn(&fleet, &edited(lab, "isolate-host.yaml", &unwatched)?)?;
         wait_h3(&fleet, Connectivity::Disconnected)?;
-        drill.kill()?;
+        // The child is `timeout`, which cannot pass SIGKILL on to the CLI in its process group.
+        let group = format!("-{}", drill.id());
+        assert!(Command::new("kill").args(["-KILL", "--", &group]).status()?.success());
         drill.wait()?;
         wait_h3(&fleet, Connectivity::Connected)?;
         fleet.cli.run(&["chaos", "abort"])?;
