@@ -34,8 +34,8 @@ pub struct HardwareVersion(pub u8);
 impl HardwareVersion {
     /// The hardware of release 0.2.0, and of adopted domains.
     pub const V1: Self = Self(1);
-    /// Adds direct I/O on an I/O thread, NIC queues, free page reporting, timer policies, a
-    /// generation id, a watchdog and a panic device.
+    /// Adds direct I/O, NIC queues, free page reporting, timer policies, a generation id, a
+    /// watchdog and a panic device.
     pub const V2: Self = Self(2);
 }
 
