@@ -107,6 +107,7 @@ enum ConfigCommand {
 }
 
 fn main() -> ExitCode {
+    novacron_daemon::init_version(option_env!("NOVACRON_VERSION"));
     let arguments: Arguments = novacron_manual::parse();
     match execute(&arguments.config, arguments.command) {
         Ok(()) => ExitCode::SUCCESS,

@@ -72,6 +72,7 @@ impl ConfigFile {
 }
 
 fn main() -> ExitCode {
+    novacron_daemon::init_version(option_env!("NOVACRON_VERSION"));
     allocator::limit_arenas();
     log::start();
     match run(novacron_manual::parse()) {

@@ -10,12 +10,21 @@ pub mod systemd;
 pub mod trace;
 pub mod upgrade;
 
+use std::sync::OnceLock;
+
 pub use clock::Clock;
 
-/// Returns the version of this program. `NOVACRON_VERSION` overrides it at build time.
-// Inlining would spread the text over machine instructions. As data, it can be edited by the upgrade
-// test on stock hosts, which saves that test a second release build.
-#[inline(never)]
+static VERSION: OnceLock<&str> = OnceLock::new();
+
+/// Sets and returns this program's version: `custom`, or else the workspace's. The first call wins.
+///
+/// Each `main` passes `NOVACRON_VERSION` from the build's environment. If this crate read the
+/// variable, changing it would recompile every library of the daemons.
+pub fn init_version(custom: Option<&'static str>) -> &'static str {
+    VERSION.get_or_init(|| custom.unwrap_or(env!("CARGO_PKG_VERSION")))
+}
+
+/// Returns the version of this program.
 pub fn version() -> &'static str {
-    option_env!("NOVACRON_VERSION").unwrap_or(env!("CARGO_PKG_VERSION"))
+    init_version(None)
 }
