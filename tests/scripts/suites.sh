@@ -15,7 +15,8 @@ fi
 
 # These settings run a part of a suite, or test something other than this checkout. Make exports
 # only those that the user gave.
-partial=$(printenv FILTER RELEASES ARCHES SEED SEEDS CLIENTS FAULTS FEDERATION BUG ROUNDS MINUTES REVISION PACKAGES || true)
+partial=$(printenv FILTER RELEASES ARCHES SEED SEEDS CLIENTS FAULTS FEDERATION BUG ROUNDS MINUTES REVISION \
+    PACKAGES PROFILE PREBUILT NOVACRON_BIN_DIR || true)
 commit=$(git describe --always --dirty --abbrev=40 --exclude '*' 2>/dev/null || echo unknown)
 mkdir -p target/suites
 status=0 summary=
