@@ -17,7 +17,7 @@ if [ "${1:-}" = --migration ]; then
 else
     SCRIPT=packaging/tests/install.sh GUEST=target/lab/guest
 fi
-[ -e $GUEST/vmlinuz ] || { echo "test-install: run 'make demo ONCE=1' first, for its tiny guest" >&2; exit 1; }
+[ -e $GUEST/vmlinuz ] || { echo "test-install: run 'make lab-guest' first" >&2; exit 1; }
 
 . packaging/tests/containers.sh
 

@@ -27,6 +27,11 @@ TESTS := --locked --workspace --tests
 list-suites:
 	@echo "suites=[$$(sed -n 's/^suite-\([a-z-]*\):.*/"\1"/p' tests/suites.mk | paste -sd,)]"
 
+# Builds the guest for tests that run outside the lab.
+lab-guest: build
+	@packaging/setup.sh lab
+	$(LAB) guest target/lab/guest
+
 suite-default: dashboard ## Run the unit, integration, end-to-end and browser tests
 	@packaging/setup.sh build lab test
 	tests/scripts/integrations.sh --default tests/scripts/test.sh $(FILTER)
@@ -96,14 +101,13 @@ suite-inventory: $(if $(NOVACRON_BIN_DIR),,build) ## Test `novacron inventory` w
 	@packaging/setup.sh automation
 	cli/terraform/test/run.sh ansible
 
-suite-package: package ## Install and test the packages in Debian 12 containers with systemd
+suite-package: package lab-guest ## Install and test the packages in Debian 12 containers with systemd
 	@packaging/setup.sh debian
 	packaging/test-install.sh
 	packaging/test-install.sh --migration
 
-suite-upgrade: build ## Upgrade, roll back and reboot 8 containers with systemd, between two builds (root); PROFILE=dev
+suite-upgrade: lab-guest ## Upgrade, roll back and reboot 8 containers with systemd, between two builds (root); PROFILE=dev
 	@packaging/setup.sh lab package test debian
-	[ -e target/lab/guest/vmlinuz ] || $(MAKE) --no-print-directory demo ONCE=1
 	packaging/tests/upgrade.sh
 
 suite-kubernetes: package ## Test the Helm chart and the image with a Kubernetes API server (root, micromamba)

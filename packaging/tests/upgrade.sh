@@ -1,6 +1,6 @@
 #!/bin/bash
 # Upgrades three members and five hosts between two builds, in containers with systemd, while guests
-# run and a client uses the API. Needs root, and the guest that `make demo` builds.
+# run and a client uses the API. Needs root, and the guest that `make lab-guest` builds.
 #
 #   PROFILE=dev              uses debug builds
 #   NOVACRON_BIN_DIR=DIR     takes the first build from DIR
@@ -14,7 +14,7 @@ LIMIT=3000
 NEXT=${VERSION%%.*}.99.0
 MEMBERS=(m1 m2 m3) HOSTS=(h1 h2 h3 h4 h5)
 GUEST=$PWD/target/lab/guest
-[ -e "$GUEST/vmlinuz" ] || die "run 'make demo ONCE=1' first, for its guest"
+[ -e "$GUEST/vmlinuz" ] || die "run 'make lab-guest' first"
 
 step() { echo "step at $SECONDS s: $*"; }
 fail() {

@@ -1,5 +1,6 @@
 //! `novacron-lab`: runs the demo and the soak test, and starts and stops test fleets.
 
+use std::path::{self, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use anyhow::{Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
 use novacron_tests::demo::{self, Ending};
 use novacron_tests::lab::federation::{Federation, FederationPlan};
+use novacron_tests::lab::guest::Guest;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::privilege::{self, Privilege};
 use novacron_tests::lab::{Lab, Plan, binaries, interrupt, is_lab_name, link_ends, teardown};
@@ -39,6 +41,11 @@ enum Command {
         /// Draw requests and faults from this seed [default: random]
         #[arg(long)]
         seed: Option<u64>,
+    },
+    /// Build the test guest, unless it is up to date
+    Guest {
+        /// Write its kernel, initrd and disks to this directory
+        dir: PathBuf,
     },
     /// Start a fleet and leave it running
     Up {
@@ -104,6 +111,7 @@ fn run() -> Result<()> {
             let seed = seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
             soak::run(Duration::from_secs(60) * minutes, seed)
         }
+        Command::Guest { dir } => Guest::obtain(&path::absolute(dir)?).map(drop),
         Command::Up { name, members, hosts, driver, federation, rtt_ms } => {
             let driver = choose_driver(driver);
             if !federation {
