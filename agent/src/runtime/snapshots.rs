@@ -26,6 +26,7 @@ pub(super) fn take(
     if hypervisor.needs_images() && hypervisor.live_definition(vm)?.is_none() {
         // libvirt snapshots the disks in the stored definition, which dates from the last start.
         vms.make_new_disks(desired)?;
+        vms.check_no_disk_lost(desired)?;
         hypervisor.define(&vms.domain_spec(desired, images)?)?;
         drift_check::record(vms, hypervisor, vm, LiveState::Settled);
     }

@@ -106,9 +106,7 @@ impl VmFiles {
         if exists {
             return vm.spec.disk.map_or(Ok(()), |size| root.backend.grow(&root.key, size));
         }
-        if !is_incoming(vm) && (vm.disks_created || self.was_resident(vm.id)) {
-            return Err(lost_disk(vm, &root));
-        }
+        self.check_not_lost(vm, &root)?;
         root.create_for_guest(Some(base), vm.spec.disk.unwrap_or(base.0.virtual_size))
     }
 
@@ -123,7 +121,7 @@ impl VmFiles {
         if stored.exists()? || is_link(&stored) {
             return Ok(());
         }
-        self.check_not_lost(vm, data, &stored)?;
+        self.check_not_lost(vm, &stored)?;
         stored.backend.import(&stored.key, &content.into(), None, &|| false)
     }
 
@@ -162,15 +160,29 @@ impl VmFiles {
         Ok(())
     }
 
-    /// Fails if the VM once had the disk `missing` on this host.
-    fn check_not_lost(
-        &self,
-        vm: &DesiredVm,
-        data: &DataDisk,
-        missing: &PoolDisk,
-    ) -> StorageResult<()> {
-        let is_lost = !is_incoming(vm) && self.had_data_disk(vm.id, data).map_err(disk)?;
-        if is_lost { Err(lost_disk(vm, missing)) } else { Ok(()) }
+    /// Fails for good if the VM once had the disk `missing`.
+    pub(super) fn check_not_lost(&self, vm: &DesiredVm, missing: &PoolDisk) -> StorageResult<()> {
+        let existed =
+            (missing.name.is_none() && vm.disks_created) || self.had_disk(vm.id, missing)?;
+        if existed && !is_incoming(vm) { Err(lost_disk(vm, missing)) } else { Ok(()) }
+    }
+
+    /// Fails if any disk that the VM once had is missing.
+    pub(crate) fn check_no_disk_lost(&self, vm: &DesiredVm) -> StorageResult<()> {
+        for stored in self.disks(vm)? {
+            if !stored.exists()? {
+                self.check_not_lost(vm, &stored)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this host has a record that the disk `stored` of `vm` existed.
+    fn had_disk(&self, vm: VmId, stored: &PoolDisk) -> StorageResult<bool> {
+        match &stored.name {
+            None => Ok(self.was_resident(vm)),
+            Some(name) => self.had_data_disk(vm, name).map_err(disk),
+        }
     }
 
     /// Ensures that a data disk exists, by attaching its volume or creating it empty.
@@ -191,7 +203,7 @@ impl VmFiles {
             _ if exists => {}
             Some(volume) => self.volumes.attach(volume, &stored)?,
             None => {
-                self.check_not_lost(vm, data, &stored)?;
+                self.check_not_lost(vm, &stored)?;
                 stored.create_for_guest(None, data.size)?;
             }
         }
@@ -228,10 +240,13 @@ impl VmFiles {
             let text = "cannot clone: the source VM is no longer on this host";
             return Err(StorageError::Refused(text.to_owned()));
         }
-        // Return a retryable error while a source disk is missing. Otherwise the clone would
-        // silently get an empty disk.
+        // Without its source, a disk of the clone would silently be empty. Only a disk that has
+        // never existed is worth waiting for.
         for CopyPlan { from, .. } in &copies {
             if !from.exists()? {
+                if self.had_disk(source, from)? {
+                    return Err(lost_disk(vm, from));
+                }
                 let text =
                     format!("cannot clone: the source VM has no disk {} yet", from.location());
                 return Err(StorageError::Unavailable(text));

@@ -113,14 +113,14 @@ impl VmFiles {
     }
 
     /// Whether `disk` has existed on this host since it was added to the VM's spec.
-    pub(super) fn had_data_disk(&self, vm: VmId, disk: &DataDisk) -> io::Result<bool> {
+    pub(super) fn had_data_disk(&self, vm: VmId, disk: &Name) -> io::Result<bool> {
         let recorded = read_or_empty(&self.of(vm).join(DATA_DISKS))?;
         Ok(recorded.lines().any(|line| names_disk(line, disk)))
     }
 
     /// Records that `disk` exists, so that its loss is not mistaken for a request for a new disk.
     pub(super) fn record_data_disk(&self, vm: VmId, disk: &DataDisk) -> io::Result<()> {
-        if self.had_data_disk(vm, disk)? {
+        if self.had_data_disk(vm, &disk.name)? {
             return Ok(());
         }
         let path = self.of(vm).join(DATA_DISKS);
@@ -132,7 +132,8 @@ impl VmFiles {
     pub(super) fn forget_detached_disks(&self, vm: &DesiredVm) -> io::Result<()> {
         let path = self.of(vm.id).join(DATA_DISKS);
         let recorded = read_or_empty(&path)?;
-        let is_in_spec = |line: &&str| vm.spec.disks.iter().any(|disk| names_disk(line, disk));
+        let is_in_spec =
+            |line: &&str| vm.spec.disks.iter().any(|disk| names_disk(line, &disk.name));
         let text: String = recorded.split_inclusive('\n').filter(is_in_spec).collect();
         if text == recorded {
             return Ok(());
@@ -265,8 +266,8 @@ fn disk_line(disk: &DataDisk) -> String {
 }
 
 /// Whether a [`disk_line`] stands for `disk`, which may have moved to another pool since.
-fn names_disk(line: &str, disk: &DataDisk) -> bool {
-    line.trim_end().split_once('/').is_some_and(|(_, name)| name == disk.name.as_str())
+fn names_disk(line: &str, disk: &Name) -> bool {
+    line.trim_end().split_once('/').is_some_and(|(_, name)| name == disk.as_str())
 }
 
 fn read_or_empty(path: &Path) -> io::Result<String> {

@@ -80,6 +80,7 @@ impl VmFiles {
         self.register_pools(vm)?;
         for from in self.disks(vm)? {
             if !from.exists()? {
+                self.check_not_lost(vm, &from)?;
                 let text = format!("the VM has no disk {} yet", from.location());
                 return Err(StorageError::Unavailable(text));
             }

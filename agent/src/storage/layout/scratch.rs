@@ -45,11 +45,17 @@ impl VmFiles {
         &self,
         vm: &DesiredVm,
     ) -> StorageResult<Vec<(ReplicaFile, DiskLocation)>> {
-        self.require_files(vm.id)?;
+        // Only a VM that has been prepared is captured, so waiting would not bring its files.
+        self.require_files(vm.id).map_err(|_| {
+            StorageError::Refused(format!(
+                "the VM's files are missing from {}",
+                self.of(vm.id).display()
+            ))
+        })?;
         let is_new = |data: &&DataDisk| {
             data.volume.is_none()
                 && vm.boot.as_ref().is_none_or(|boot| boot.data_disk(&data.name).is_none())
-                && matches!(self.had_data_disk(vm.id, data), Ok(false))
+                && matches!(self.had_data_disk(vm.id, &data.name), Ok(false))
         };
         let mut disks = Vec::new();
         self.register_pools(vm)?;
@@ -58,6 +64,10 @@ impl VmFiles {
             if stored.exists()? {
                 disks.push((replica_file(&stored), location));
             } else if is_link(&stored) || !vm.spec.disks.iter().filter(is_new).any(is_this) {
+                // The target of a link may be on a file system that is not mounted yet.
+                if !is_link(&stored) {
+                    self.check_not_lost(vm, &stored)?;
+                }
                 return Err(StorageError::Unavailable(format!("disk {location} is missing")));
             }
         }

@@ -128,9 +128,16 @@ fn restore_cannot_overtake_a_backup_and_replaces_a_missing_disk() -> Result<()> 
         wait::until("the restore to be accepted", LIMIT, || restore(old).map(Some))?;
         ensure!(qemu_io("read", &disk).is_err(), "the old backup has the new data");
 
+        let newest = backups_of(lab, "db")?[0].meta.id;
         let away = lab.dir().join("away.qcow2");
         fs::rename(&disk, &away)?;
-        ensure_rejected(cli.run_line("vm start db"), "disk root is missing")?;
+        let export = format!("vm export db {}", lab.dir().join("db.ova").display());
+        let readers =
+            ["backup create db", "vm clone db copy", "vm snapshot create db new", &export];
+        for request in readers.into_iter().chain(["vm start db"]) {
+            ensure_rejected(cli.run_line(request), "disk root is missing")
+                .context(request.to_owned())?;
+        }
         fs::rename(&away, &disk)?;
         cli.run_line("vm start db")?;
         cli.run_line("vm stop db --force")?;
@@ -138,7 +145,7 @@ fn restore_cannot_overtake_a_backup_and_replaces_a_missing_disk() -> Result<()> 
         fs::remove_file(&disk)?;
         ensure_rejected(cli.run_line("vm start db"), "disk root is missing")?;
         cli.run_line("vm stop db --detach")?;
-        restore(backups_of(lab, "db")?[0].meta.id)?;
+        restore(newest)?;
         qemu_io("read", &disk)
     })
 }
