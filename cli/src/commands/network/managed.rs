@@ -197,6 +197,10 @@ fn create(invocation: &Invocation, name: &Name, settings: NetworkSettings) -> Cl
         .hint(format!("the network exists; correct it with `novacron network edit {name}`")));
     }
     output::warn(errors.iter().chain(&status.warnings));
+    output::warn((status.hosts_ready == 0).then_some(
+        "no host has set the network up yet; a host must be connected, match its selector and run \
+         novacron-network.service",
+    ));
     let text = format!("network {name} is created, and ready on {} host(s)\n", status.hosts_ready);
     invocation.output.print(&found.value, text)
 }
