@@ -8,7 +8,7 @@ use novacron_protocol::api::resource::{SpecChange, UpdatePlan};
 use novacron_protocol::api::vm::{
     HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmStatus, VmView,
 };
-use novacron_protocol::vm::{ChangeEffect, GuestIdentity, Nic, OsProfile};
+use novacron_protocol::vm::{ChangeEffect, GuestIdentity, Nic, OnHostShutdown, OsProfile};
 use novacron_protocol::{ByteCount, Name};
 
 use crate::commands::scheduling::rules;
@@ -176,6 +176,17 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
     if !vm.spec.cdroms.is_empty() {
         let order: Vec<_> = vm.spec.boot_order.iter().map(|device| device.as_str()).collect();
         fields.push("boot order", Cell::new(order.join(", ")));
+    }
+    if let Some(order) = vm.spec.start_order {
+        fields.push("start order", Cell::new(order));
+    }
+    let shutdown_policy = match vm.spec.on_host_shutdown {
+        OnHostShutdown::Stop => None,
+        OnHostShutdown::Save => Some("save"),
+        OnHostShutdown::Migrate => Some("migrate"),
+    };
+    if let Some(policy) = shutdown_policy {
+        fields.push("on host shutdown", Cell::new(policy));
     }
     if vm.spec.delete_protection {
         fields.push("delete protection", Cell::new("on"));
