@@ -54,6 +54,9 @@ use crate::wait::{self, Detach};
 #[derive(Debug, Subcommand)]
 pub(crate) enum VmCommand {
     /// Create a VM, schedule it on a host and start it
+    ///
+    /// If no host fits, the command prints why and waits up to 15 minutes for one. Ctrl-C leaves
+    /// the VM pending. `--dry-run` shows at once whether a host fits.
     #[command(after_help = "Examples:
   novacron vm create web1 --image debian --ssh-key ~/.ssh/id_ed25519.pub
   novacron vm create db1 --image debian --cpus 4 --memory 8GiB --disk 40GiB --host-label disk=nvme
@@ -233,6 +236,8 @@ pub(crate) enum VmCommand {
         vm: String,
     },
     /// Pin a VM to the machine version and CPU that the hosts share now, from its next start
+    ///
+    /// The VM also gets the newest hardware version, which selects its default devices and tuning.
     Repin {
         /// Name or ID of the VM
         vm: String,

@@ -155,7 +155,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         HostCommand::ConfirmDown { host, all } => {
             let vms = if all { LostVms::All } else { LostVms::Protected };
             let host = client.post(&path(&host, "confirm-down")?, &ConfirmDown { vms })?;
-            let which = if all { "all its VMs" } else { "its HA VMs" };
+            let which = if all { "all its running VMs" } else { "its HA VMs" };
             report(host, &format!("down; {which} start elsewhere"))
         }
         HostCommand::Remove { host, lost } => {
