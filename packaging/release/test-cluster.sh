@@ -8,6 +8,8 @@ if [ -z "${IN_NAMESPACE:-}" ]; then
     # The processes end with their PID namespace.
     IN_NAMESPACE=1 exec unshare --map-root-user --net --pid --fork --kill-child --mount-proc "$0" "$@"
 fi
+# The daemons would take variables such as NOVACRON_BIN_DIR for their own settings.
+unset "${!NOVACRON_@}"
 bin=$1 emulator=("${@:2}")
 TIMEOUT_S=${TIMEOUT_S:-180}
 ip link set lo up

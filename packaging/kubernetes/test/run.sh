@@ -24,6 +24,8 @@ tar --extract --file "$image" --directory "$work/layout"
 umoci unpack --image "$work/layout:$(umoci list --layout "$work/layout")" "$work/image"
 dpkg-deb --extract "$debs"/novacron-agent_*_"$NATIVE".deb "$work/agent"
 
+# The agent would take variables such as NOVACRON_BIN_DIR for its own settings.
+unset "${!NOVACRON_@}"
 # The namespaces end every process and remove every interface and mount when the test exits.
 PATH=$tools/bin:$work/image/rootfs/usr/bin:$work/agent/usr/bin:$PATH \
     unshare --net --pid --mount-proc --kill-child python3 -B packaging/kubernetes/test/scenario.py "$work"
