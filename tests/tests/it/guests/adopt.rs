@@ -49,6 +49,8 @@ fn install(lab: &Lab, name: &str, options: &str) -> Result<()> {
         "mkdir {dir}/{name}; cd {dir}/{name}
          qemu-img convert {disk} base; truncate -s 2M base empty; cp base raw
          qemu-img convert -O qcow2 base qcow2; qemu-img create -f qcow2 -F raw -b base overlay
+         # Debian 13's virt-install takes the first python3, which may be that of the test tools.
+         PATH=/usr/bin:$PATH
          XDG_CACHE_HOME=$PWD virt-install --connect qemu:///system --virt-type {kind} --name {name} \
            --memory 128 --import --noautoconsole --network bridge=lan --osinfo {options}"
     );
