@@ -44,7 +44,7 @@ fn main() -> anyhow::Result<()> {
     let member = PackageUpdater::open(&dpkg, UpgradeComponent::ControlPlane)?;
     let socket = dpkg.path(UPDATER_SOCKET);
     let listener = listen(&socket).with_context(|| format!("cannot bind {}", socket.display()))?;
-    sd_notify::notify(&[NotifyState::Ready])?;
+    sd_notify::notify(&[NotifyState::Ready]).context("cannot notify systemd")?;
     let (agent, member) = (&agent, &member);
     thread::scope(|scope| {
         // One thread runs dpkg for both packages, because dpkg locks its database.

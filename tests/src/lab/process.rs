@@ -67,7 +67,8 @@ impl Daemon {
         // `setsid` forks only if it is a process group leader, which a new child never is. The
         // child's PID is therefore the daemon's PID.
         let mut command = Command::new("setsid");
-        without_our_variables(&mut command);
+        // A service manager that started the tests does not manage their daemons.
+        without_our_variables(&mut command).env_remove("NOTIFY_SOCKET");
         // Lock the PID set before spawning, so that the orphan-reaping thread cannot reap a daemon
         // that exits before its PID is registered.
         let mut owned = reaper::owned_pids();
