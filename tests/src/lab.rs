@@ -416,6 +416,13 @@ impl Lab {
                 fs::copy(log.path(), kept.join(to))?;
             }
         }
+        // Only its console shows why a guest did not boot.
+        for host in &self.hosts {
+            for vm in fs::read_dir(host.data().join("vms")).into_iter().flatten().flatten() {
+                let to = format!("{}-console-{}.log", host.name(), vm.file_name().display());
+                let _ = fs::copy(vm.path().join("console.log"), kept.join(to));
+            }
+        }
         Ok(kept)
     }
 }
