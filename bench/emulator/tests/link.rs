@@ -1,6 +1,6 @@
 //! Tests of the emulated link with kernel sockets. Skipped without root and `/dev/net/tun`.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -40,6 +40,18 @@ fn udp_pair(link: &Emulator) -> (UdpSocket, UdpSocket) {
     (a, b)
 }
 
+/// Returns the first byte and the sender of the next datagram.
+fn receive(socket: &UdpSocket) -> (u8, SocketAddr) {
+    let mut first = [0];
+    loop {
+        match socket.recv_from(&mut first) {
+            // Linux does not restart a call on a socket that has a timeout (signal(7)).
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            received => return (first[0], received.expect("receive").1),
+        }
+    }
+}
+
 /// Sends numbered datagrams from end A, waits for the link to drain, and returns those delivered.
 fn arrivals(link: &Emulator, from: &UdpSocket, to: &UdpSocket, count: u8, bytes: usize) -> Vec<u8> {
     let before = link.traffic(Direction::AToB);
@@ -52,9 +64,7 @@ fn arrivals(link: &Emulator, from: &UdpSocket, to: &UdpSocket, count: u8, bytes:
         Ok(is_drained.then_some(now))
     })
     .expect("the link drains");
-    let mut buffer = [0; 1];
-    let receive = |_| to.recv(&mut buffer).map(|_| buffer[0]).expect("receive");
-    (before.link.delivered..after.link.delivered).map(receive).collect()
+    (before.link.delivered..after.link.delivered).map(|_| receive(to).0).collect()
 }
 
 fn namespaces() -> Vec<String> {
@@ -109,9 +119,9 @@ fn a_round_trip_takes_the_delays_of_both_directions() {
         .map(|_| {
             let start = Instant::now();
             a.send(b"there").expect("send");
-            let (_, from) = b.recv_from(&mut [0; 9]).expect("receive");
+            let (_, from) = receive(&b);
             b.send_to(b"back", from).expect("send");
-            a.recv(&mut [0; 9]).expect("receive the echo");
+            receive(&a);
             start.elapsed()
         })
         .collect();
@@ -172,9 +182,9 @@ fn nat_rebinding_changes_the_source_and_expires_the_old_mapping() {
     let seen = |link: &Emulator, alias: Option<NatMapping>| {
         link.set_alias(alias);
         a.send(b"where am I").expect("send");
-        let (_, from) = b.recv_from(&mut [0; 16]).expect("receive");
+        let (_, from) = receive(&b);
         b.send_to(b"there", from).expect("send");
-        a.recv(&mut [0; 16]).expect("receive the echo");
+        receive(&a);
         from
     };
     assert_eq!(seen(&link, None), own);
@@ -262,10 +272,10 @@ fn an_end_that_changes_its_address_is_reached_at_the_new_one() {
     let to = b.local_addr().expect("get local address");
     let seen_from = || {
         a.send_to(b"here I am", to).expect("there is a route");
-        let (_, from) = b.recv_from(&mut [0; 16]).expect("receive");
+        let (_, from) = receive(&b);
         b.send_to(b"I see", from).expect("there is a route");
         a.set_read_timeout(Some(LIMIT)).expect("set read timeout");
-        a.recv(&mut [0; 16]).expect("receive the echo");
+        receive(&a);
         from.ip()
     };
     assert_eq!(seen_from(), link.a().address());
