@@ -68,8 +68,13 @@ fn deduplicated(bytes: &[u8], part: usize) {
 }
 
 fn signature(bytes: &[u8]) {
-    if let Ok(signature) = BaseSignature::decode(bytes) {
-        assert_eq!(signature.encode(), bytes);
+    let Ok(signature) = BaseSignature::decode(bytes) else { return };
+    let encoded = signature.encode();
+    // The first byte is the version. An unknown version asks for a full transfer.
+    if encoded[0] == bytes[0] {
+        assert_eq!(encoded, bytes);
+    } else {
+        assert_eq!(signature, BaseSignature::none());
     }
 }
 
