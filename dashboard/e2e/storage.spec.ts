@@ -94,6 +94,8 @@ test("a disk and a volume move to another pool", { tag: "@long" }, async ({ admi
     await admin.getByRole("button", { name: "Move", exact: true }).click();
     await expect(admin.getByRole("row", { name })).toContainText("second");
   }
+  // The page of a deleted VM would log its 404 as an error.
+  await admin.close();
   await fleet.cli("vm delete mover");
   await fleet.cli("volume delete loose");
   await fleet.cli("pool delete second");
