@@ -66,8 +66,10 @@ mkdir -p corpus/backup
 (cd "$(mktemp -d)" && printf '{"format":1}' >about.json && : >authority.pem && : >state && : >log &&
     tar --format=ustar -c about.json authority.pem state log) >corpus/backup/headers
 
+# Cargo keeps the versions in this file, so the targets use the same libraries as the programs.
+cp ../../Cargo.lock .
 mapfile -t targets < <([ $# -gt 0 ] && printf '%s\n' "$@" || cargo fuzz list --fuzz-dir .)
-cargo fuzz build --fuzz-dir . >&2
+for target in "${@:-}"; do cargo fuzz build --fuzz-dir . ${target:+"$target"} >&2; done
 
 failed=()
 for target in "${targets[@]}"; do
@@ -80,7 +82,8 @@ for target in "${targets[@]}"; do
             END { printf "      %d inputs, %s edges, no crash\n", runs, cov }' "$log"
     else
         failed+=("$target")
-        tail -40 "$log"
+        # Progress lines start with a number sign and a count.
+        grep -Ev '^#[0-9]+' "$log"
     fi
     rm -f "$log"
 done
