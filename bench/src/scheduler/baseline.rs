@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::constraints::filter;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::scheduler::filter;
 use novacron_protocol::{HostId, VmId};
 
 /// The scorer of commit 0f5e265: filters and scores every host, with four fixed weights that all

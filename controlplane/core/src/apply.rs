@@ -8,6 +8,7 @@ mod backup;
 mod cluster;
 mod federation;
 mod host;
+mod host_choice;
 mod identity;
 mod image;
 mod lifecycle;
@@ -23,7 +24,8 @@ mod vm;
 
 use novacron_protocol::{LogIndex, Millis};
 
-use self::transaction::Transaction;
+pub(crate) use self::transaction::HostPurpose;
+use self::transaction::{HostPreference, Transaction};
 use crate::command::{
     ClusterCommand, Command, Envelope, HostCommand, ImageCommand, OperationCommand, VmCommand,
 };
@@ -46,15 +48,29 @@ impl State {
     /// # Panics
     /// If entries arrive out of order, because continuing would make the members diverge.
     pub fn apply(&mut self, index: LogIndex, envelope: &Envelope) -> ApplyResult {
+        self.apply_with(index, envelope, &|_, vm, _| {
+            envelope.hosts.as_ref()?.get(&vm.meta.id).copied()
+        })
+    }
+
+    /// Like [`Self::apply`], but takes hosts from `preference` instead of from the entry.
+    pub(crate) fn apply_with(
+        &mut self,
+        index: LogIndex,
+        envelope: &Envelope,
+        preference: HostPreference<'_>,
+    ) -> ApplyResult {
         self.advance(index);
         match &envelope.origin {
-            Some(origin) => self.audited(envelope, origin, |state| state.execute_once(envelope)),
-            None => self.execute_once(envelope),
+            Some(origin) => {
+                self.audited(envelope, origin, |state| state.execute_once(envelope, preference))
+            }
+            None => self.execute_once(envelope, preference),
         }
     }
 
     /// Executes a command, unless its idempotency key already has a result.
-    fn execute_once(&mut self, envelope: &Envelope) -> ApplyResult {
+    fn execute_once(&mut self, envelope: &Envelope, preference: HostPreference<'_>) -> ApplyResult {
         if let Some(response) = envelope.request.and_then(|key| self.requests.replay(&key)) {
             return response;
         }
@@ -65,9 +81,7 @@ impl State {
         if self.cluster.is_none() || envelope.version > self.version {
             self.version = envelope.version;
         }
-        let mut tx = Transaction::new(self, &envelope.actor)
-            .in_project(envelope.project.clone())
-            .in_trace(envelope.trace);
+        let mut tx = Transaction::of(self, envelope, preference);
         let earlier_vms = tx.watch_security_peers();
         let applied = tx.execute(&envelope.command);
         if applied.is_ok() {

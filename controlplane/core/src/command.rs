@@ -31,6 +31,7 @@ use novacron_protocol::{ByteCount, ImageId, Labels, LogIndex, MemberId, Name, Op
 use serde::{Deserialize, Serialize};
 
 use crate::resources::federation::recovery::RecoveryCommand;
+use crate::resources::federation::reservation::ReservationCommand;
 use crate::resources::{AnyManifest, Kind, ResourceId};
 
 pub use self::alert::AlertCommand;
@@ -98,6 +99,23 @@ impl Command {
     /// The command that deletes a resource.
     pub fn delete<S: Kind>(id: S::Id, expected: Option<LogIndex>) -> Self {
         Self::Delete { id: S::resource_id(id), expected }
+    }
+
+    /// Whether the command leaves a choice of hosts open, which its proposer must record in
+    /// [`Envelope::hosts`].
+    pub fn needs_hosts(&self) -> bool {
+        match self {
+            Self::Vm(VmCommand::Migrate { to: None, .. })
+            | Self::Federation(
+                FederationCommand::Move(MoveCommand::Accept { .. })
+                | FederationCommand::Reservation(ReservationCommand::Reserve { .. }),
+            ) => true,
+            Self::Federation(FederationCommand::Recovery(RecoveryCommand::Receive {
+                report,
+                ..
+            })) => !report.vms().is_empty(),
+            _ => false,
+        }
     }
 
     /// Whether the command holds unencrypted user-data, which must not enter the Raft log.

@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Each layer depends only on earlier ones: [`store`], [`resources`], [`audit`], [`command`],
-//! [`state`], [`forecast`], [`scheduler`], and then [`apply`] and [`controllers`].
+//! [`state`], [`constraints`], [`apply`], [`forecast`], [`scheduler`], [`controllers`] and
+//! [`conversion`].
 
 #[macro_use]
 mod rejection;
@@ -18,7 +19,9 @@ mod rejection;
 pub mod apply;
 pub mod audit;
 pub mod command;
+pub mod constraints;
 pub mod controllers;
+pub mod conversion;
 pub mod forecast;
 pub mod outcome;
 pub mod resources;

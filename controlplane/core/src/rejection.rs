@@ -73,7 +73,7 @@ impl Rejection {
 /// Builds a [`RejectionCode::Conflict`] rejection from `format!` arguments.
 macro_rules! conflict {
     ($($format:tt)*) => {
-        $crate::Rejection::new($crate::RejectionCode::Conflict, format!($($format)*))
+        $crate::rejection::Rejection::new($crate::rejection::RejectionCode::Conflict, format!($($format)*))
     };
 }
 

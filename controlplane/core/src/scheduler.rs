@@ -1,26 +1,19 @@
 //! The scheduler: chooses hosts for VMs and replicas, and explains its choices.
 //!
-//! Filtering collects every reason that excludes a host. Scoring then ranks the remaining hosts, in
-//! integers so that all members agree. [`explain`] does both for every host. [`choose`] and the
-//! leader's [`HostIndex`] reach the same choice with less work.
+//! The [constraints](crate::constraints) exclude hosts, and scoring ranks the rest. [`explain`] does
+//! both for every host. [`choose`] and the leader's [`HostIndex`] reach the same choice with less
+//! work.
 
-pub mod cloud;
-pub(crate) mod colocation;
-pub mod dedicated;
 pub mod drain;
 pub mod failover;
-pub mod filter;
 mod fit;
 pub mod global;
 mod index;
-pub mod network;
-pub mod platform;
-pub(crate) mod preemption;
+pub mod proposal;
 pub mod rebalance;
-pub mod reserve;
-pub mod rules;
 mod score;
 mod search;
+pub(crate) mod victims;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -28,17 +21,15 @@ use std::collections::BTreeSet;
 use novacron_protocol::HostId;
 use novacron_protocol::scheduling::policy::Strategy;
 
-pub(crate) use self::filter::describe;
-pub use self::filter::{
-    FilterReason, reasons_against, reasons_against_move, reasons_against_replica,
-    reasons_against_resize,
-};
-use self::filter::{common_reasons, reasons_against_move_with, reasons_against_with};
 pub use self::index::HostIndex;
-use self::rules::RuleSet;
-pub use self::rules::violations;
 use self::score::HostScorer;
 pub use self::score::{HostScore, ScoreAspect, ScorePart};
+use crate::constraints::filter::{
+    FilterReason, common_reasons, reasons_against_move_with, reasons_against_replica,
+    reasons_against_with,
+};
+use crate::constraints::rules::{self};
+use crate::constraints::{colocation, platform, preemption};
 use crate::forecast::Forecasts;
 use crate::resources::host::Host;
 use crate::resources::vm::Vm;
@@ -59,10 +50,6 @@ pub struct PlacementExplanation {
     pub hosts: Vec<(HostId, HostEvaluation)>,
 }
 
-/// Maximum number of hosts listed in a placement error message. `novacron vm explain` lists all
-/// hosts.
-const HOSTS_NAMED_MAX: usize = 5;
-
 /// The best host for `vm` by reservations, or `None` when no host can take it. Ties go to the
 /// lowest id.
 pub fn choose(state: &State, vm: &Vm) -> Option<HostId> {
@@ -75,14 +62,6 @@ pub(crate) fn choose_except(state: &State, vm: &Vm, excluded: &BTreeSet<HostId>)
         return None;
     }
     search::best_start(state, &HostScorer::new(state, &Forecasts::default(), vm), excluded)
-}
-
-/// Whether some host can take `vm` now.
-pub fn is_possible(state: &State, vm: &Vm) -> bool {
-    let rules = RuleSet::new(state, vm);
-    let takes =
-        |host| rules.allows(host) && reasons_against_with(state, vm, host, &rules).is_empty();
-    !state.may_run_already(vm) && state.hosts().any(takes)
 }
 
 /// The best migration destination for `vm`, or `None` if no host is feasible.
@@ -123,40 +102,6 @@ pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
         (suitability, platform::keeps_pin(vm, host), score, Reverse(host.meta.id))
     });
     scored.max().map(|(.., Reverse(id))| id)
-}
-
-/// Builds a message that explains why no host can store a replica of `vm`, listing the reasons of
-/// up to five hosts.
-pub fn why_no_replica(state: &State, vm: &Vm) -> String {
-    rejections(state, vm, |host| reasons_against_replica(state, vm, host))
-}
-
-/// Builds a message that explains why `vm` has no migration destination, listing the reasons of up
-/// to five hosts.
-pub fn why_no_destination(state: &State, vm: &Vm) -> String {
-    let rules = RuleSet::new(state, vm);
-    rejections(state, vm, |host| reasons_against_move_with(state, vm, host, &rules))
-}
-
-/// Builds a message that explains why `vm` cannot be placed, listing the reasons of up to five
-/// hosts.
-pub fn why_unplaced(state: &State, vm: &Vm) -> String {
-    let rules = RuleSet::new(state, vm);
-    match state.hosts().next() {
-        Some(_) => rejections(state, vm, |host| reasons_against_with(state, vm, host, &rules)),
-        None => "the cluster has no hosts".to_owned(),
-    }
-}
-
-fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReason>) -> String {
-    let rejection = |host: &Host| {
-        let reasons = reasons(host);
-        let is_other = !reasons.is_empty() && vm.status.host != Some(host.meta.id);
-        is_other.then(|| format!("{host}: {}", describe(vm, &reasons)))
-    };
-    let rejections: Vec<String> =
-        state.hosts().filter_map(rejection).take(HOSTS_NAMED_MAX).collect();
-    if rejections.is_empty() { "there is no other host".to_owned() } else { rejections.join(" / ") }
 }
 
 /// Evaluates how well each host suits `vm`. If the VM already has a host, the resources that it

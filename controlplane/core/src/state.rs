@@ -3,11 +3,14 @@
 //! All collections are copy-on-write, so [`Clone`] is O(1) and readers never block the writer.
 
 mod access;
+mod activity;
 mod alert;
 mod backup;
 mod cloud;
+mod cluster_move;
 mod cost;
 pub mod credentials;
+mod digest;
 pub mod group;
 mod idempotency;
 mod network;
@@ -15,7 +18,9 @@ mod peer;
 mod policy;
 mod pool;
 mod project;
+mod recovery;
 mod repository;
+mod reservation;
 mod schedule;
 pub mod sealed;
 pub mod selection;
@@ -64,7 +69,6 @@ use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::scheduling::usage::UsageLedger;
 use crate::resources::token::Token;
 use crate::resources::user::User;
-use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::replica::Replica;
 use crate::resources::vm::{ObservedState, Vm, VmKey};
 use crate::resources::{Kind, Resources};
@@ -150,6 +154,10 @@ impl State {
     /// The cluster's identity, or `None` before initialisation.
     pub fn cluster(&self) -> Option<&ClusterIdentity> {
         self.cluster.as_ref()
+    }
+
+    pub fn resources(&self) -> &Resources {
+        &self.resources
     }
 
     /// All resources of one kind.
@@ -480,20 +488,6 @@ impl State {
             holding += usize::from(image.status.holders.contains(&voter.meta.id));
         }
         holding > all / 2
-    }
-
-    /// Whether `vm` is assigned to `host` and has no migration or disk move that prevents a failover.
-    ///
-    /// A migrating VM must not fail over, because it may be running on the migration's other host.
-    /// In the last phase, `Cleanup`, the other host only deletes its copy of the VM. That takes
-    /// seconds, so failover normally waits for it. If the other host is disconnected, the cleanup
-    /// cannot finish, and failover is allowed.
-    pub(crate) fn is_sole_owner(&self, host: HostId, vm: &Vm) -> bool {
-        let is_over = |it: &Migration| it.phase == Phase::Cleanup && !self.is_connected(it.peer);
-        vm.status.host == Some(host)
-            && vm.status.migration.as_ref().is_none_or(is_over)
-            && vm.status.disk_move.is_none()
-            && !vm.may_be_in_other_cluster()
     }
 
     pub(crate) fn is_connected(&self, host: HostId) -> bool {

@@ -11,6 +11,7 @@ use axum::response::Response;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::resources::Kind;
+use novacron_controlplane_core::scheduler::proposal;
 use novacron_controlplane_core::store::Object;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
 use novacron_protocol::api::{IDEMPOTENCY_KEY_HEADER, ProblemCode};
@@ -176,7 +177,8 @@ impl RequestContext {
             return self.change(command).await;
         }
         let mut state = Arc::unwrap_or_clone(self.read_latest().await?.state);
-        let outcome = state.apply(state.applied().next(), &self.envelope(command.into()))?;
+        let envelope = proposal::with_hosts(&state, self.envelope(command.into()));
+        let outcome = state.apply(state.applied().next(), &envelope)?;
         Ok(AppliedChange { outcome, state: Arc::new(state) })
     }
 

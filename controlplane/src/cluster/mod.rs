@@ -12,6 +12,7 @@ use std::time::Duration;
 use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::controllers::membership;
 use novacron_controlplane_core::outcome;
+use novacron_controlplane_core::scheduler::proposal;
 use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::{Clock, trace};
 use novacron_protocol::encoding::codec::CodecError;
@@ -31,6 +32,7 @@ use crate::cluster::throttled_watch::ThrottledWatch;
 use crate::peers::PeerSessions;
 use crate::raft::{LogCopy, ProposeRejection, RaftHandle, RaftMetrics, ReadRejection};
 pub use crate::raft::{RaftStatus, WriteResult};
+use crate::threads::run_blocking;
 
 /// How long a proposal or read is retried across leader changes. Covers several elections.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,6 +66,8 @@ pub struct ClusterHandle {
     /// Sends commands to the Raft leader while this member is a follower. It is replaced when the
     /// connection to the leader changes.
     forwarder: Arc<Mutex<Option<Forwarder>>>,
+    /// Held from the choice of a command's hosts until its commit.
+    choosing: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Consistency level of a read.
@@ -116,7 +120,15 @@ impl ClusterHandle {
     pub fn new(raft: RaftHandle, peers: PeerSessions, clock: Clock) -> Self {
         let (proposals, reads) =
             (Batcher::new(ProposalService(raft.clone())), Batcher::new(ReadService(raft.clone())));
-        Self { raft, peers, clock, proposals, reads, forwarder: Arc::default() }
+        Self {
+            raft,
+            peers,
+            clock,
+            proposals,
+            reads,
+            forwarder: Arc::default(),
+            choosing: Arc::default(),
+        }
     }
 
     /// Proposes a command and waits until it is applied, retrying across leader changes.
@@ -134,6 +146,13 @@ impl ClusterHandle {
             return Err(unavailable("user-data must be encrypted before replication".to_owned()));
         }
         envelope.request.get_or_insert_with(fresh_key);
+        let _turn;
+        if envelope.command.needs_hosts() {
+            // Concurrent requests would otherwise all choose the same host.
+            _turn = timeout(REQUEST_TIMEOUT, self.choosing.lock()).await.map_err(|_| busy())?;
+            let state = self.reads.submit(()).await??;
+            envelope = Box::pin(run_blocking(move || proposal::with_hosts(&state, envelope))).await;
+        }
         let command =
             envelope.encode().map_err(|error| ClusterError::TooLarge(error.to_string()))?;
         self.propose_encoded(&command).await.inspect_err(|error| trace::fail(&span, error))

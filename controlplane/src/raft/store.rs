@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use novacron_controlplane_core::command::DecodeCommandError;
+use novacron_controlplane_core::conversion;
 use novacron_controlplane_core::{Envelope, State};
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::encoding::record::RecordError;
@@ -73,7 +74,7 @@ pub fn replay_entry(state: &mut State, entry: &RaftEntry) -> Result<(), DecodeCo
     let envelope = Envelope::decode(&entry.data)?;
     // The state machine may reject the command, which is not a replay error. It is deterministic,
     // so it also rejected the command when the entry was first applied.
-    let _ = state.apply(entry.index, &envelope);
+    let _ = conversion::apply(state, entry.index, &envelope);
     Ok(())
 }
 

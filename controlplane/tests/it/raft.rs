@@ -27,13 +27,13 @@ async fn acknowledged_writes_reach_all_members() {
     for n in 1..=20 {
         last = group.write(n).await;
     }
-    let mut digests = BTreeSet::new();
+    let mut snapshots = BTreeSet::new();
     for id in 1..=3 {
         let state = group.wait_applied(MemberId(id), last).await;
         assert_eq!(state.users().count(), 21);
-        digests.insert(state.digest().unwrap());
+        snapshots.insert(state.to_snapshot().unwrap());
     }
-    assert_eq!(digests.len(), 1, "equal states have equal digests");
+    assert_eq!(snapshots.len(), 1, "equal states have equal snapshots");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

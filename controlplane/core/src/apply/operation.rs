@@ -7,6 +7,7 @@ use novacron_protocol::{OperationId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
+use crate::constraints::{self, drain};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::rejection::check_limit;
 use crate::resources::ResourceId;
@@ -16,7 +17,6 @@ use crate::resources::operation::{
     OperationSubject,
 };
 use crate::resources::vm::ObservedState;
-use crate::scheduler::{self, drain};
 use crate::state::State;
 use crate::store::{Manifest, default_project};
 
@@ -39,13 +39,38 @@ impl Transaction<'_> {
         if !supersedes || self.open_operation_on(subject).is_none() {
             check_limit(self.open_operation_count(), OPERATIONS_OPEN_MAX, "open operations")?;
         }
-        if self.operation(id).is_some() {
-            return Err(conflict!("operation {id} already exists"));
-        }
+        self.check_operation_id(id)?;
         if supersedes {
             let reason = format!("superseded by {kind} {id}");
             self.end_operation_on(subject, OperationStatus::Cancelled { reason });
         }
+        self.insert_operation(id, kind, subject);
+        Ok(())
+    }
+
+    /// Records an operation that had nothing to do, and leaves the open one on `subject` alone.
+    pub(crate) fn record_no_op(
+        &mut self,
+        id: OperationId,
+        kind: OperationKind,
+        subject: OperationSubject,
+    ) -> Result<(), Rejection> {
+        self.check_operation_id(id)?;
+        self.insert_operation(id, kind, subject);
+        self.end_operation(id, OperationStatus::Done);
+        Ok(())
+    }
+
+    fn check_operation_id(&self, id: OperationId) -> Result<(), Rejection> {
+        self.operation(id).map_or(Ok(()), |_| Err(conflict!("operation {id} already exists")))
+    }
+
+    fn insert_operation(
+        &mut self,
+        id: OperationId,
+        kind: OperationKind,
+        subject: OperationSubject,
+    ) {
         let previous_target = match subject {
             OperationSubject::Vm(vm) => self.vm(vm).map(|vm| vm.status.target),
             _ => None,
@@ -62,7 +87,6 @@ impl Transaction<'_> {
         // A VM or image that is being created is not stored yet.
         let project = project.unwrap_or_else(|| self.target_project());
         self.put(self.new_object(Manifest { project, ..Manifest::unnamed(id, spec) }));
-        Ok(())
     }
 
     /// Attaches a warning to the open operation on `subject`, if there is one.
@@ -279,10 +303,10 @@ impl State {
             if let Some(victim) = self.victims_of(vm.meta.id).next() {
                 return format!("{victim} is being preempted to make room");
             }
-            return match scheduler::is_possible(self, vm) {
+            return match constraints::is_possible(self, vm) {
                 true => "a host is being chosen".to_owned(),
                 false => {
-                    format!("no host can take the VM yet: {}", scheduler::why_unplaced(self, vm))
+                    format!("no host can take the VM yet: {}", constraints::why_unplaced(self, vm))
                 }
             };
         };

@@ -1,19 +1,32 @@
 //! Mutable access to the cluster state while one Raft log entry is applied.
 
+use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::telemetry::trace::TraceParent;
 use novacron_protocol::{HostId, Name, VmId};
 
+use crate::command::Envelope;
 use crate::outcome::Rejection;
 use crate::resources::actor::Actor;
 use crate::resources::event::{Event, EventKind};
 use crate::resources::host::{Host, HostSpec, HostStatus};
-use crate::resources::vm::StoredVmStatus;
+use crate::resources::vm::{StoredVmStatus, Vm};
 use crate::resources::{Kind, ResourceId};
 use crate::state::State;
 use crate::store::{Manifest, Metadata, Object, default_project};
+
+/// The purpose for which a host is chosen.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum HostPurpose<'a> {
+    Start { excluded: &'a BTreeSet<HostId> },
+    Migration,
+    Replica,
+}
+
+/// Names the preferred host for a VM, in the state that the command has reached.
+pub(crate) type HostPreference<'a> = &'a dyn Fn(&State, &Vm, HostPurpose<'_>) -> Option<HostId>;
 
 /// Mutable access to the cluster state while one Raft log entry is applied. `actor` is the user or
 /// node that issued the entry's command.
@@ -27,6 +40,9 @@ pub(crate) struct Transaction<'a> {
     pub(crate) target_project: Option<Name>,
     /// The trace that new operations belong to.
     pub(crate) trace: Option<TraceParent>,
+    pub(crate) preference: HostPreference<'a>,
+    /// Whether release 0.2.0 wrote the entry, which must then have the result that it had there.
+    pub(crate) is_from_0_2: bool,
     /// Number of events emitted so far by the Raft log entry being applied.
     ordinal: u32,
     /// The objects that were stored or modified so far, and the removed VMs and hosts.
@@ -38,17 +54,32 @@ pub(crate) struct Transaction<'a> {
 impl<'a> Transaction<'a> {
     pub(crate) fn new(state: &'a mut State, actor: &'a Actor) -> Self {
         let (changed, vacated) = (Vec::new(), Vec::new());
-        Self { state, actor, target_project: None, trace: None, ordinal: 0, changed, vacated }
+        Self {
+            state,
+            actor,
+            target_project: None,
+            trace: None,
+            preference: &|_, _, _| None,
+            is_from_0_2: false,
+            ordinal: 0,
+            changed,
+            vacated,
+        }
     }
 
-    #[must_use]
-    pub(crate) fn in_project(self, target_project: Option<Name>) -> Self {
-        Self { target_project, ..self }
-    }
-
-    #[must_use]
-    pub(crate) fn in_trace(self, trace: Option<TraceParent>) -> Self {
-        Self { trace, ..self }
+    /// Starts the transaction of the command in `envelope`.
+    pub(crate) fn of(
+        state: &'a mut State,
+        envelope: &'a Envelope,
+        preference: HostPreference<'a>,
+    ) -> Self {
+        Self {
+            target_project: envelope.project.clone(),
+            trace: envelope.trace,
+            preference,
+            is_from_0_2: envelope.is_from_0_2(),
+            ..Self::new(state, &envelope.actor)
+        }
     }
 
     /// Returns the project of new VMs, images and volumes.

@@ -23,15 +23,16 @@ use novacron_protocol::{ByteCount, Generation, HostId, LogIndex, OperationId, Vm
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
 use crate::command::{NewVm, StartPolicy};
+use crate::constraints::{self, FilterReason};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::action::{self, ActionIntent, VmAction};
+use crate::resources::vm::admission::{self, Admission, VmRequest};
 use crate::resources::vm::replica::ReplicaSet;
 use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
 use crate::resources::{ResourceId, ResourceKind};
-use crate::scheduler::{self, FilterReason};
 
 /// A VM's boot image and CD images.
 type BootMedia = (Option<ImageBoot>, Vec<ImageBoot>);
@@ -54,6 +55,17 @@ impl Vm {
 }
 
 impl Transaction<'_> {
+    /// Checks `request` against the power state and the activities of `vm`.
+    pub(crate) fn admit(&self, vm: &Vm, request: VmRequest) -> Result<Admission, Rejection> {
+        let status = vm.display_status(&self.observed(vm));
+        if let Some(reason) = action::rejection(request, vm.status.target, status) {
+            return Err(conflict!("{vm} {reason}"));
+        }
+        let table = if self.is_from_0_2 { admission::admit_0_2 } else { admission::admit };
+        self.admission(vm, |activity| table(activity, request))
+            .map_err(|reason| conflict!("{vm} {reason}"))
+    }
+
     pub(crate) fn create_vm(&mut self, new: &NewVm) -> ApplyResult {
         let vm = self.check_new_vm(new)?;
         self.begin_operation(new.operation, OperationKind::CreateVm, OperationSubject::Vm(new.id))?;
@@ -127,26 +139,25 @@ impl Transaction<'_> {
         }
         let vm = self.resources.vms.require_unchanged(id, expected)?;
         self.check_cloud_action(vm, action)?;
-        vm.check_restore_allows(action)?;
-        vm.check_not_changing_cluster()?;
-        let status = vm.display_status(&self.observed(vm));
-        if let Some(reason) = action::rejection(action, vm.status.target, status) {
-            return Err(conflict!("{vm} {reason}"));
+        let (name, intent) = (vm.meta.name.clone(), ActionIntent::of(action, vm));
+        if action.keeps_power_state(vm.status.target, vm.display_status(&self.observed(vm)))
+            && self.admit(vm, VmRequest::KeepPowerState)? == Admission::NoOp
+        {
+            self.record_no_op(operation, intent.kind, OperationSubject::Vm(id))?;
+            self.update_preemption(id, action);
+            return Ok(Outcome::Vm { vm: id, operation });
         }
+        self.admit(vm, action.request())?;
         if matches!(action, VmAction::Delete { .. }) {
             vm.check_deletable()?;
             self.check_plan_allows(vm, None)?;
-            self.check_not_cloned(vm)?;
         }
         if matches!(action, VmAction::TakeSnapshot(_)) && !vm.has_disks() {
             return Err(conflict!("cannot snapshot {vm}: it has no disk"));
         }
-        if matches!(action, VmAction::Revert(_)) {
-            self.check_no_backup_running(vm)?;
-            self.check_not_cloned(vm)?;
+        if *action == VmAction::Start && vm.is_released() {
+            self.check_room_to_restart(vm)?;
         }
-        self.check_preemption(vm, action)?;
-        let (name, intent) = (vm.meta.name.clone(), ActionIntent::of(action, vm));
         self.begin_operation(operation, intent.kind, OperationSubject::Vm(id))?;
         self.update_preemption(id, action);
         self.update_vm(id, |status| {
@@ -173,7 +184,7 @@ impl Transaction<'_> {
     pub(crate) fn retarget(&mut self, id: VmId, target: TargetState, stop_mode: StopMode) {
         // Changing a VM's desired power state cancels any migration in progress.
         self.cancel_migration(id);
-        self.cancel_move(id, "the power state of the VM was changed on its host");
+        self.cancel_move(id, "the power state of the VM was changed");
         self.cancel_disk_move(id);
         let keeps_replica = |vm: &&Vm| {
             target == TargetState::Absent
@@ -197,7 +208,7 @@ impl Transaction<'_> {
             return Err(conflict!("{vm} is placed already"));
         }
         let host = self.require_host(host_id)?;
-        let reasons = scheduler::reasons_against(self, vm, host);
+        let reasons = constraints::reasons_against(self, vm, host);
         #[cfg(feature = "planted")]
         let reasons = match planted::is_injected(planted::InjectedBug::SkipValidation) {
             true => Vec::new(),
@@ -342,6 +353,6 @@ pub(super) fn check_feasible(
     if reasons.is_empty() {
         return Ok(());
     }
-    let message = format!("{host} cannot take the VM: {}", scheduler::describe(vm, reasons));
+    let message = format!("{host} cannot take the VM: {}", constraints::describe(vm, reasons));
     Err(Rejection::new(RejectionCode::Infeasible, message))
 }

@@ -1,4 +1,6 @@
-//! The content of a Raft log entry: a bincode header followed by the command in CBOR.
+//! The content of a Raft log entry: a bincode record that holds the command in CBOR.
+
+use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
 use novacron_protocol::encoding::codec::{self, CodecError};
@@ -6,7 +8,7 @@ use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::wire::telemetry::trace::TraceParent;
-use novacron_protocol::{Digest, Name, RequestId, Timestamp};
+use novacron_protocol::{Digest, HostId, Name, RequestId, Timestamp, VmId};
 
 use super::Command;
 use crate::resources::actor::Actor;
@@ -30,6 +32,9 @@ pub struct Envelope {
     /// The span that proposed the command, if its request is traced.
     pub trace: Option<TraceParent>,
     pub command: Command,
+    /// The hosts that the proposer chose, if the command [needs any](Command::needs_hosts). `None`
+    /// only in the entries of release 0.2.0.
+    pub hosts: Option<BTreeMap<VmId, HostId>>,
 }
 
 /// An idempotency key. A retry with the same key gets the result of the first attempt.
@@ -67,7 +72,12 @@ impl Envelope {
             origin: None,
             trace: None,
             command,
+            hosts: Some(BTreeMap::new()),
         }
+    }
+
+    pub(crate) fn is_from_0_2(&self) -> bool {
+        self.hosts.is_none()
     }
 
     /// Adds an idempotency key, so that the command is executed at most once.
@@ -107,6 +117,10 @@ impl Envelope {
         if version > SUPPORTED.newest {
             return Err(DecodeCommandError::TooNew { version });
         }
-        Ok(codec::decode(bytes, COMMAND_BYTES_MAX)?)
+        codec::decode(bytes, COMMAND_BYTES_MAX).or_else(|error| {
+            // An entry of release 0.2.0 ends before `hosts`, and bincode reads a zero as `None`.
+            let old = codec::decode(&[bytes, &[0]].concat(), COMMAND_BYTES_MAX + 1);
+            old.ok().filter(Self::is_from_0_2).ok_or_else(|| error.into())
+        })
     }
 }

@@ -54,3 +54,9 @@ impl From<MoveCommand> for Command {
         Self::Federation(FederationCommand::Move(command))
     }
 }
+
+impl From<RecoveryCommand> for Command {
+    fn from(command: RecoveryCommand) -> Self {
+        FederationCommand::Recovery(command).into()
+    }
+}

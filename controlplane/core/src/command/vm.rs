@@ -11,7 +11,7 @@ use crate::resources::vm::action::VmAction;
 use crate::store::Spec as _;
 
 /// A command on a VM. `operation` is the id of the operation that the command starts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::EnumCount)]
 pub enum VmCommand {
     /// Creates an unplaced VM.
     Create(NewVm),

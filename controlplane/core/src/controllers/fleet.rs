@@ -394,7 +394,7 @@ fn drains(state: &State, at: Timestamp, withheld: &BTreeSet<HostId>) -> Vec<Comm
         let Some(drain) = &host.status.drain else { continue };
         match drain::next(state, host, drain) {
             DrainStep::Wait => {}
-            DrainStep::Done | DrainStep::Stuck(_) => {
+            DrainStep::End => {
                 commands.push(HostCommand::EndDrain { host: host.meta.id }.into());
             }
             DrainStep::Migrate(vms) => commands.extend(vms.into_iter().filter_map(|(vm, to)| {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use novacron_protocol::{HostId, LogIndex, VmId};
 
 use crate::command::{Command, VmCommand};
+use crate::constraints::{self, preemption};
 use crate::controllers::locked_keys::LockedKeys;
 use crate::resources::vm::{Vm, VmKey};
-use crate::scheduler::{self, preemption};
+use crate::scheduler;
 use crate::state::State;
 
 /// Minimum time between two passes, because a search for victims visits every host.
@@ -59,8 +60,8 @@ impl PreemptionController {
         let mut commands = handovers(state, &mut busy);
         let queued = std::iter::from_fn(|| self.queue.pop()).filter_map(|id| state.vm(id));
         for vm in queued.filter(|vm| preemption::may_preempt(state, vm)).take(SEARCHES_PER_PASS) {
-            if let Some((host, victims)) = preemption::choose(state, vm, &busy)
-                && !scheduler::is_possible(state, vm)
+            if let Some((host, victims)) = scheduler::victims::choose(state, vm, &busy)
+                && !constraints::is_possible(state, vm)
             {
                 busy.insert(host);
                 commands.push(VmCommand::Preempt { vm: vm.meta.id, host, victims }.into());

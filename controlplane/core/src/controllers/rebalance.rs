@@ -3,7 +3,7 @@
 use novacron_protocol::Timestamp;
 
 use crate::command::{Command, RebalanceCommand};
-use crate::scheduler::rebalance::execution::{self, PlanStep};
+use crate::constraints::rebalance::{self, PlanStep};
 use crate::scheduler::rebalance::{PlanInputs, plan};
 use crate::state::State;
 
@@ -19,6 +19,6 @@ pub fn propose(state: &State, inputs: &PlanInputs<'_>) -> Option<Command> {
 
 /// Returns the command that starts the next migration of the plan in progress, or ends that plan.
 pub fn advance(state: &State, at: Timestamp) -> Option<Command> {
-    let step = execution::next(state, at.max(state.clock()));
+    let step = rebalance::next(state, at.max(state.clock()));
     (step != PlanStep::Wait).then(|| RebalanceCommand::Advance.into())
 }

@@ -8,9 +8,10 @@ use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, VmId};
 
 use crate::command::{Command, VmCommand};
+use crate::constraints::{self, colocation};
 use crate::resources::host::{Host, HostKey};
 use crate::resources::vm::Vm;
-use crate::scheduler::{self, colocation};
+use crate::scheduler;
 use crate::state::State;
 
 /// Chooses hosts for VM disk replicas. A replica moves off an unavailable host only after a grace
@@ -137,7 +138,10 @@ impl State {
                     "a replica host is being chosen".to_owned()
                 }
                 Some(_) => {
-                    format!("no host can store a replica: {}", scheduler::why_no_replica(self, vm))
+                    format!(
+                        "no host can store a replica: {}",
+                        constraints::why_no_replica(self, vm)
+                    )
                 }
             });
         };

@@ -16,10 +16,11 @@ use uuid::Uuid;
 use crate::command::{
     Command, Envelope, FailoverScope, HostCommand, NewVm, StartPolicy, VmCommand,
 };
+use crate::constraints;
 use crate::outcome::{ApplyResult, Rejection, RejectionCode};
 use crate::resources::host::Host;
 use crate::resources::vm::Vm;
-use crate::scheduler::{self, HostIndex, failover};
+use crate::scheduler::{HostIndex, failover};
 use crate::state::State;
 
 /// Limit on the number of affected HA VMs multiplied by the number of hosts.
@@ -120,17 +121,17 @@ impl WhatIf {
             "automatic failover is disarmed".to_owned()
         } else if vm.status.target == TargetState::Paused {
             "it is paused".to_owned()
-        } else if !state.is_sole_owner(host.meta.id, vm) {
+        } else if !state.may_fail_over(host.meta.id, vm) {
             "it is migrating".to_owned()
         } else if vm.is_only_on(host) {
             "it has no complete replica".to_owned()
         } else if state.has_only_copy(host, vm) {
             "it has no complete backup".to_owned()
         } else if let Some(replica) = replica {
-            let reasons = scheduler::reasons_against(state, vm, replica);
-            format!("its replica is on {replica}: {}", scheduler::describe(vm, &reasons))
+            let reasons = constraints::reasons_against(state, vm, replica);
+            format!("its replica is on {replica}: {}", constraints::describe(vm, &reasons))
         } else {
-            scheduler::why_unplaced(state, vm)
+            constraints::why_unplaced(state, vm)
         }
     }
 
@@ -168,7 +169,7 @@ impl WhatIf {
             let vm = self.state.resources.vms.require(id)?;
             let chosen = index.choose(vm, &BTreeSet::new());
             let Some(host) = chosen.and_then(|host| self.state.host(host)) else {
-                reason = Some(scheduler::why_unplaced(&self.state, vm));
+                reason = Some(constraints::why_unplaced(&self.state, vm));
                 break;
             };
             if let Some(price) = self.state.hourly_price(vm, host) {

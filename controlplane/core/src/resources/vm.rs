@@ -1,6 +1,7 @@
 //! VMs: their spec, placement and last reported state.
 
 pub mod action;
+pub mod admission;
 pub mod disk_move;
 pub mod migration;
 pub mod preemption;
@@ -10,6 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::backup::restore::RestorePurpose;
 use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore};
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::federation::recovery::OwnershipClaim;
@@ -88,6 +90,7 @@ impl Spec for VmSpec {
         .chain(vm.spec.placement.preemptible.then(|| VmKey::Preemptible(vm.meta.project.clone())))
         .chain(vm.status.preemption.as_ref().map(|_| VmKey::Preempted))
         .chain(vm.status.restore.as_ref().map(|restore| VmKey::Restoring(restore.manifest)))
+        .chain(vm.source().map(VmKey::CloneOf))
         .chain(vm.volumes().map(VmKey::Volume))
         .chain(vm.preemptor().map(VmKey::VictimOf))
         .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
@@ -145,6 +148,8 @@ pub enum VmKey {
     ClusterMove,
     /// Indexes VMs by the recovery plan in which they have an ownership claim.
     Claim(ObjectId),
+    /// Indexes unfinished clones by their source.
+    CloneOf(VmId),
 }
 
 impl VmKey {
@@ -465,6 +470,15 @@ impl Vm {
     /// meantime.
     pub(crate) fn accepts_override(&self, request: &LocalOverride) -> bool {
         request.revision == self.status.revision && self.status.target != TargetState::Absent
+    }
+
+    /// Whether the VM has a restore that may be unable to fall back to earlier disks.
+    pub(crate) fn depends_on_backup(&self) -> bool {
+        self.status.restore.as_ref().is_some_and(|restore| match restore.purpose {
+            RestorePurpose::InPlace | RestorePurpose::NewVm => restore.live,
+            RestorePurpose::Recovery => true,
+            RestorePurpose::BootTest(_) => false,
+        })
     }
 
     /// Whether the agent reported the VM as failed.

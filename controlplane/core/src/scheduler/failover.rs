@@ -13,9 +13,10 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, VmId};
 
-use crate::resources::host::Host;
+use crate::constraints::{self, colocation};
+use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
-use crate::scheduler::{self, colocation};
+use crate::scheduler;
 use crate::state::State;
 
 /// Number of VMs at which a failover command is full, far below the command size limit.
@@ -33,7 +34,7 @@ pub fn moves(
     excluded: &BTreeSet<HostId>,
 ) -> BTreeMap<HostId, FailoverMoves> {
     let off_on = |host: &Host| -> Vec<Vm> {
-        let is_there = |vm: &&Vm| plan.is_sole_owner(host.meta.id, vm);
+        let is_there = |vm: &&Vm| plan.may_fail_over(host.meta.id, vm);
         plan.vms_on(host.meta.id)
             .filter(is_there)
             .filter(|vm| is_fenced(vm, host))
@@ -76,7 +77,7 @@ fn move_of(
         TargetState::Absent => Some((vm.meta.id, None)),
         _ if restarts(plan, vm, host) => {
             // On any other host, the VM could take capacity that is reserved for another VM.
-            let takes = |to: &Host| scheduler::reasons_against(plan, vm, to).is_empty();
+            let takes = |to: &Host| constraints::reasons_against(plan, vm, to).is_empty();
             let standby = plan.failover_reserve.standby_of(vm.meta.id);
             let to = standby
                 .filter(|id| !excluded.contains(id) && plan.host(*id).is_some_and(takes))
@@ -96,14 +97,14 @@ fn joint_moves(
     excluded: &BTreeSet<HostId>,
 ) -> FailoverMoves {
     let may_leave = |vm: &Vm| {
-        restarts(plan, vm, host) && is_fenced(vm, host) && plan.is_sole_owner(host.meta.id, vm)
+        restarts(plan, vm, host) && is_fenced(vm, host) && plan.may_fail_over(host.meta.id, vm)
     };
     if !vms.iter().all(may_leave) {
         return Vec::new();
     }
     let standby = vms.iter().find_map(|vm| plan.failover_reserve.standby_of(vm.meta.id));
     let to = colocation::first_fit(plan, vms, standby.filter(|id| !excluded.contains(id)))
-        .or_else(|| colocation::choose(plan, vms, excluded));
+        .or_else(|| choose_for_all(plan, vms, excluded));
     let Some(to) = to else { return Vec::new() };
     for vm in vms {
         plan.assume_placed(vm.meta.id, to);
@@ -134,4 +135,19 @@ fn restarts(state: &State, vm: &Vm, host: &Host) -> bool {
 fn is_fenced(vm: &Vm, host: &Host) -> bool {
     host.status.connectivity == Connectivity::Down
         || (vm.spec.needs_lease() && host.status.accepted >= vm.status.lease_generation)
+}
+
+/// Chooses the host with the most free memory that can take all `vms` and is not `excluded`.
+fn choose_for_all(state: &State, vms: &[Vm], excluded: &BTreeSet<HostId>) -> Option<HostId> {
+    let wanted = vms.iter().fold(ResourceUsage::default(), |sum, vm| sum.plus(&vm.usage()));
+    let free = |host: &Host| host.capacity().memory.saturating_sub(host.status.allocated.memory);
+    let free_cpus = |it: &Host| it.capacity().cpus.0.saturating_sub(it.status.allocated.cpus.0);
+    let mut hosts: Vec<_> = state
+        .hosts()
+        .filter(|host| free_cpus(host) >= wanted.cpus.0)
+        .filter(|host| free(host) >= wanted.memory && !excluded.contains(&host.meta.id))
+        .map(|host| (Reverse(free(host)), host.meta.id))
+        .collect();
+    hosts.sort_unstable();
+    colocation::first_fit(state, vms, hosts.into_iter().map(|(_, id)| id))
 }

@@ -7,7 +7,6 @@
 mod balance;
 mod consolidation;
 mod draft;
-pub(crate) mod execution;
 mod loads;
 mod search;
 
@@ -22,9 +21,9 @@ pub use self::draft::PlanInputs;
 use self::draft::{DraftPlan, host_ref};
 use self::loads::{ClusterLoads, MeasuredHost};
 use self::search::{CPU_PEAK, CPU_RECENT, LoadModel, MEMORY, Objective, Relocation};
+use crate::constraints::filter::reasons_against_move_with;
+use crate::constraints::rules::{self, RuleSet};
 use crate::resources::host::Host;
-use crate::scheduler::filter::reasons_against_move_with;
-use crate::scheduler::rules::{self, RuleSet};
 use crate::state::State;
 
 const NOTES_MAX: usize = 20;
@@ -109,7 +108,9 @@ fn repair_rules(draft: &mut DraftPlan<'_>) -> Vec<String> {
     vms.dedup();
     let is_movable = |id: &VmId| {
         let vm = draft.state.vm(*id);
-        vm.is_some_and(|vm| execution::is_movable(&draft.state, vm, draft.inputs.at))
+        vm.is_some_and(|vm| {
+            crate::constraints::rebalance::is_movable(&draft.state, vm, draft.inputs.at)
+        })
     };
     let movable: Vec<VmId> = vms.iter().copied().filter(is_movable).take(REPAIRS_MAX).collect();
     for id in movable {

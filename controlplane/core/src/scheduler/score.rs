@@ -12,7 +12,7 @@ use novacron_protocol::scheduling::rules::FailureDomain;
 use novacron_protocol::vm::TargetState;
 
 use super::fit::{ClusterShape, HostSpace, ONE, ResourceVector};
-use super::rules::{self, RuleSet, RuleTerm};
+use crate::constraints::rules::{self, RuleSet, RuleTerm};
 use crate::forecast::{self, Forecasts};
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;

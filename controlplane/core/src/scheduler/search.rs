@@ -5,9 +5,9 @@ use std::collections::{BTreeSet, BinaryHeap};
 
 use novacron_protocol::HostId;
 
-use super::filter::reasons_against_with;
-use super::platform;
 use super::score::HostScorer;
+use crate::constraints::filter::reasons_against_with;
+use crate::constraints::platform;
 use crate::resources::host::Host;
 use crate::state::State;
 

@@ -6,7 +6,6 @@ use std::fmt;
 use std::io::{self, BufWriter, Read as _, Write};
 
 use lz4_flex::frame::{FrameDecoder, FrameEncoder};
-use novacron_protocol::Digest;
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::encoding::record::{self, RecordError};
 use novacron_protocol::encoding::tagged;
@@ -56,16 +55,6 @@ impl State {
         let decoder = FrameDecoder::new(payload);
         decoder.take(RECORD_BYTES_MAX as u64).read_to_end(&mut cbor).map_err(malformed)?;
         Ok(tagged::decode(&cbor, RECORD_BYTES_MAX)?)
-    }
-
-    /// A hash of the whole state. Members of the same release agree on it at the same log index.
-    ///
-    /// # Errors
-    /// If the state cannot be encoded.
-    pub fn digest(&self) -> Result<Digest, CodecError> {
-        let mut hasher = BufWriter::with_capacity(BUFFER_BYTES, blake3::Hasher::new());
-        tagged::encode_into(self, &mut hasher)?;
-        Ok(Digest(hasher.into_inner().map_err(malformed)?.finalize().into()))
     }
 }
 

@@ -399,7 +399,7 @@ fn clone_is_created_on_the_host_of_its_source() {
         auto_converge: false,
     });
     let rejection = lab.apply(migrate.clone()).unwrap_err();
-    assert_eq!(rejection.message, "VM web cannot migrate: it is being cloned");
+    assert!(rejection.message.starts_with("VM web is being cloned; wait for clone"), "{rejection}");
 
     lab.report(2, VmState::Preparing, "").unwrap();
     let open = lab.state.operation(operation(102)).unwrap();

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
+use novacron_controlplane_core::constraints;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::{Command, Envelope, scheduler};
+use novacron_controlplane_core::{Command, Envelope};
 use novacron_protocol::host::{Connectivity, HostNetworks, HostSummary, HypervisorHealth};
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::TEXT_LEN_MAX;
@@ -267,7 +268,7 @@ fn placement_requires_the_bridges_and_networks_of_all_nics() {
     lab.apply(VmCommand::Create(new)).unwrap();
     let reasons = [1, 2, 3].map(|n| {
         let (vm, host) = (lab.state.vm(vm(1)).unwrap(), lab.state.host(host(n)).unwrap());
-        let against = scheduler::reasons_against(&lab.state, vm, host);
+        let against = constraints::reasons_against(&lab.state, vm, host);
         against.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     });
     assert_eq!(reasons, ["", "its libvirt has no network lan", "it has no bridge br0"]);

@@ -115,9 +115,13 @@ fn log_entry_has_not_changed() {
         Command::Vm(VmCommand::Create(new_vm(1, "web"))),
     );
     let lines = [("plain", plain), ("once", keyed.once(key))].map(|(name, envelope)| {
-        let bytes = envelope.encode().unwrap();
-        assert_eq!(Envelope::decode(&bytes).unwrap(), envelope, "{name}");
-        format!("{name}: {}\n", hex(&bytes))
+        let old = Envelope { hosts: None, ..envelope.clone() };
+        let new = Envelope { hosts: Some([(vm(1), host(2))].into()), ..envelope };
+        let (mut old_bytes, bytes) = (old.encode().unwrap(), new.encode().unwrap());
+        // Release 0.2.0 did not write the last field.
+        old_bytes.pop();
+        assert_eq!([Envelope::decode(&old_bytes), Envelope::decode(&bytes)], [Ok(old), Ok(new)]);
+        format!("{name}: {}\n{name}-with-hosts: {}\n", hex(&old_bytes), hex(&bytes))
     });
     insta::assert_snapshot!(lines.concat());
 }
@@ -199,6 +203,11 @@ fn add_identity_objects(lab: &mut Fixture) {
     ] {
         lab.apply(command).unwrap();
     }
+}
+
+#[test]
+fn state_digest_has_not_changed() {
+    insta::assert_snapshot!(format!("digest: {}", hex(&whole_lab().state.digest().0)));
 }
 
 #[test]

@@ -1,11 +1,15 @@
-//! Generates the reference of event types from the documentation of `EventKind`.
+//! Generates the reference pages of event types and of the admission table.
 
 use std::fmt::Write as _;
 
+use novacron_controlplane_core::resources::vm::admission::{
+    Admission, VmActivity, VmRequest, admit,
+};
 use novacron_protocol::limits::EVENTS_RETAINED;
+use strum::{EnumMessage as _, IntoEnumIterator as _};
 
 const SOURCE: &str = include_str!("../../src/resources/event.rs");
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/events.md");
+const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference");
 
 #[test]
 fn events_page_is_current() {
@@ -30,8 +34,39 @@ fn events_page_is_current() {
         }
         description.clear();
     }
-    if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(PAGE, &page).unwrap();
+    check_page("events.md", &page);
+}
+
+#[test]
+fn admission_page_is_current() {
+    let mut page = "# What a busy VM allows\n\n\
+        <!-- Generated from `admit`. Update with `UPDATE_DOCS=1 make test FILTER=reference`. -->\n\n\
+        A VM's `activities` in the API say what it is busy with, and its `allowed_actions` what it accepts now.\n\
+        Each activity answers a request in one of four ways. If a VM has several, the last of these applies:\n\n\
+        - **allow:** the request proceeds, if the VM's power state allows it too.\n\
+        - **cancel:** the request aborts the activity.\n\
+        - **no-op:** the request succeeds at once, and the activity goes on.\n\
+        - **refuse:** the request fails with the reason.\n\n\
+        `keep-power-state` is a start, stop or pause of a VM that is in that state already. It and the requests listed after it\n\
+        are special cases of other actions, or come from the control plane itself.\n"
+        .to_owned();
+    for activity in VmActivity::iter() {
+        writeln!(page, "\n## {activity}\n\n{}\n", activity.get_documentation().unwrap()).unwrap();
+        for answer in [Admission::Allow, Admission::Cancel, Admission::NoOp, Admission::Refuse] {
+            let requests = VmRequest::iter().filter(|request| admit(activity, *request) == answer);
+            let names = Vec::from_iter(requests.map(|request| request.to_string()));
+            if !names.is_empty() {
+                writeln!(page, "- **{answer}:** {}", names.join(", ")).unwrap();
+            }
+        }
     }
-    assert_eq!(std::fs::read_to_string(PAGE).unwrap(), page, "rerun with UPDATE_DOCS=1");
+    check_page("busy-vms.md", &page);
+}
+
+fn check_page(name: &str, page: &str) {
+    let path = format!("{PAGES}/{name}");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(&path, page).unwrap();
+    }
+    assert_eq!(std::fs::read_to_string(path).unwrap(), page, "rerun with UPDATE_DOCS=1");
 }

@@ -2,6 +2,7 @@
 //! of several resource kinds.
 
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::constraints::dedicated;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::event::Event;
 use novacron_controlplane_core::resources::host::{Host, ResourceUsage};
@@ -11,7 +12,6 @@ use novacron_controlplane_core::resources::operation::{
 };
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
-use novacron_controlplane_core::scheduler::dedicated;
 use novacron_controlplane_core::store::Metadata;
 use novacron_protocol::api::event::{EventView, ObjectView};
 use novacron_protocol::api::ha::HaView;

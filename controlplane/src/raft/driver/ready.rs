@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use novacron_controlplane_core::Envelope;
 use novacron_controlplane_core::apply::RaftConfiguration;
+use novacron_controlplane_core::conversion;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
 use novacron_protocol::wire::raft::RaftMessage;
@@ -188,7 +189,7 @@ impl<O: Outbound> Driver<O> {
                 eraftpb::EntryType::EntryNormal => {
                     let envelope = Envelope::decode(&entry.data)
                         .map_err(|source| DriverError::Entry { index, source })?;
-                    let applied = self.state.apply(index, &envelope);
+                    let applied = conversion::apply(&mut self.state, index, &envelope);
                     let took = self.waiters.applied(self.now, term, WriteResult { index, applied });
                     if let Some(took) = took {
                         self.metrics.commits.observe(took);

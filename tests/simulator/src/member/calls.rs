@@ -10,6 +10,7 @@ use novacron_controlplane::raft::{
 };
 use novacron_controlplane_core::Envelope;
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::scheduler::proposal;
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
 use super::MemberTurn;
@@ -87,7 +88,8 @@ impl PendingCalls {
                 });
             }
             ClientRequest::Write(envelope) if status.is_leader() => {
-                let envelope = Envelope { at, ..*envelope };
+                let envelope =
+                    proposal::with_hosts(&handle.state().borrow(), Envelope { at, ..*envelope });
                 let command = envelope.encode().expect("client commands are small");
                 let response = DriverResponse::of(async move { handle.propose(command).await });
                 self.waiting.push(PendingCall::Write { caller, response });

@@ -8,7 +8,6 @@ use novacron_protocol::backup::catalog::{
 };
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
-use novacron_protocol::vm::{DiskOrigin, TargetState};
 use novacron_protocol::{Digest, HostId, LogIndex, Name, ObjectId, OperationId, VmId};
 use uuid::Uuid;
 
@@ -20,6 +19,7 @@ use crate::rejection::check_limit;
 use crate::resources::backup::catalog::{Backup, BackupJob, BackupSpec};
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::{ResourceId, ResourceKind};
 use crate::store::{Manifest, name_with_id_suffix};
 
@@ -51,13 +51,7 @@ impl Transaction<'_> {
         let repository = self.repository_for(&vm.meta.project, new.repository.as_ref())?.meta.id;
         let refuse = |cause: &str| Err(conflict!("cannot back up {vm}: {cause}"));
         let Some(host) = vm.status.host else { return refuse("it has no host yet") };
-        vm.check_not_changing_cluster()?;
-        if vm.status.target == TargetState::Absent {
-            return refuse("it is being deleted");
-        }
-        if vm.status.origin != DiskOrigin::Image {
-            return refuse("its disks are still being cloned or restored");
-        }
+        self.admit(vm, VmRequest::BackUp)?;
         let is_sibling =
             |it: &&Backup| (it.spec.origin.vm, it.spec.repository) == (new.vm, repository);
         if let Some(other) = self.backup_jobs_on(host).find(is_sibling) {

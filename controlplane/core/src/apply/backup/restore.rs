@@ -15,7 +15,8 @@ use novacron_protocol::{ByteCount, HostId, Name, ObjectId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::vm::check_feasible;
-use crate::command::{BootTestRequest, NewVm, StartPolicy, VmAction};
+use crate::command::{BootTestRequest, NewVm, StartPolicy};
+use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::backup::catalog::{Backup, BackupSpec};
@@ -24,8 +25,8 @@ use crate::resources::event::EventKind;
 use crate::resources::host::Host;
 use crate::resources::operation::Operation;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::{Vm, VmKey};
-use crate::scheduler;
 use crate::state::State;
 
 impl State {
@@ -94,55 +95,8 @@ impl State {
         Some(restore)
     }
 
-    /// Fails while a backup of `vm` is running. Its host may not have read the disks yet, so the
-    /// backup would hold the data of a later restore or revert instead of the data that those replace.
-    pub(crate) fn check_no_backup_running(&self, vm: &Vm) -> Result<(), Rejection> {
-        if let Some(schedule) = self.requested_backup_of(vm.meta.id) {
-            return Err(conflict!(
-                "cannot replace the data of {vm}: the requested run of {schedule} is still backing \
-                 it up; wait for it"
-            ));
-        }
-        match self.backups_of(vm.meta.id).find(|backup| backup.status.job.is_some()) {
-            Some(backup) => Err(conflict!(
-                "cannot replace the data of {vm}: {backup} is still running; wait for it or cancel \
-                 its operation"
-            )),
-            None => Ok(()),
-        }
-    }
-
     fn source_of(&self, restore: &DesiredRestore) -> Option<&Backup> {
         self.backup_at(restore.repository, restore.manifest)
-    }
-}
-
-impl Vm {
-    /// Fails while the VM's disks are incomplete.
-    pub(crate) fn check_not_restoring(&self) -> Result<(), Rejection> {
-        match self.status.restore {
-            Some(_) => Err(conflict!("{self} is being restored from a backup; wait for the end")),
-            None => Ok(()),
-        }
-    }
-
-    /// Fails if a restore in progress excludes `action`.
-    pub(crate) fn check_restore_allows(&self, action: &VmAction) -> Result<(), Rejection> {
-        match action {
-            VmAction::Delete { .. } => Ok(()),
-            VmAction::TakeSnapshot(_) | VmAction::Revert(_) => self.check_not_restoring(),
-            _ if self.depends_on_backup() => Ok(()),
-            _ => self.check_not_restoring(),
-        }
-    }
-
-    /// Whether the VM has a restore that may be unable to fall back to earlier disks.
-    fn depends_on_backup(&self) -> bool {
-        self.status.restore.as_ref().is_some_and(|restore| match restore.purpose {
-            RestorePurpose::InPlace | RestorePurpose::NewVm => restore.live,
-            RestorePurpose::Recovery => true,
-            RestorePurpose::BootTest(_) => false,
-        })
     }
 }
 
@@ -184,16 +138,15 @@ impl Transaction<'_> {
 
     /// Checks that the `disks` of `vm` may be replaced now. Returns the purpose of such a restore.
     fn check_replaceable(&self, vm: &Vm, disks: &[Name]) -> Result<RestorePurpose, Rejection> {
-        self.check_not_migrating(vm)?;
-        self.check_not_cloned(vm)?;
-        self.check_no_backup_running(vm)?;
+        self.admit(
+            vm,
+            if disks.is_empty() { VmRequest::Restore } else { VmRequest::RestoreSomeDisks },
+        )?;
         let seen = vm.status.seen.as_ref();
-        let (purpose, is_off) = if vm.depends_on_backup() && disks.is_empty() {
-            // Another backup is the remedy for a restore that cannot complete.
+        let (purpose, is_off) = if vm.depends_on_backup() {
             let up = [VmState::Running, VmState::Paused, VmState::Stopping];
             (RestorePurpose::Recovery, seen.is_none_or(|seen| !up.contains(&seen.state)))
         } else {
-            vm.check_not_restoring()?;
             // A VM whose disks are corrupt may be unable to reach the stopped state.
             let is_broken = vm.status.target == TargetState::Stopped
                 && vm.status.origin == DiskOrigin::Image
@@ -204,8 +157,6 @@ impl Transaction<'_> {
             "it has no reachable host; restore the backup as a new VM"
         } else if !is_off {
             "it is not stopped; stop it first"
-        } else if vm.status.preemption.is_some() {
-            "it was preempted; restore the backup as a new VM"
         } else if seen.is_some_and(|seen| seen.has_snapshots) {
             "its snapshots would be lost; delete them or restore the backup as a new VM"
         } else {
@@ -224,7 +175,7 @@ impl Transaction<'_> {
         let vm = self.restored_vm(backup, new, RestorePurpose::NewVm, live)?;
         if let Some(host) = host {
             let host = self.require_host(host)?;
-            check_feasible(&vm, host, &scheduler::reasons_against(self, &vm, host))?;
+            check_feasible(&vm, host, &constraints::reasons_against(self, &vm, host))?;
         }
         self.insert_restored(vm, OperationKind::RestoreVm, new.operation, host)
     }
@@ -243,7 +194,7 @@ impl Transaction<'_> {
         let vm = self.restored_vm(request.backup, &new, purpose, true)?;
         // The original's host has the image, and can reach a repository that is local to its site.
         let host = self.vm(original).and_then(|original| self.host_of(original));
-        let fits = |host: &&Host| scheduler::reasons_against(self, &vm, host).is_empty();
+        let fits = |host: &&Host| constraints::reasons_against(self, &vm, host).is_empty();
         let host = host.filter(fits).map(|host| host.meta.id);
         self.insert_restored(vm, OperationKind::TestBackup, operation, host)
     }

@@ -112,7 +112,7 @@ impl Transaction<'_> {
             self.update_joiner_addresses(&outcome, join)?;
             return Ok(outcome);
         }
-        let outcome = self.admit(join)?;
+        let outcome = self.admit_node(join)?;
         self.modify::<TokenSpec, _>(join.token, |_, status| status.used += 1);
         Ok(outcome)
     }
@@ -141,7 +141,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    fn admit(&mut self, join: &Redemption) -> ApplyResult {
+    fn admit_node(&mut self, join: &Redemption) -> ApplyResult {
         match join.role {
             JoinRole::Host => match self.rejoining_host(join.token) {
                 Some(host) => self.rejoin_host(join, host),
@@ -178,7 +178,8 @@ impl Transaction<'_> {
         let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| status.key = Some(join.key));
         // A reinstalled host must learn that its VMs are not new, or it would give them empty disks.
-        for vm in Vec::from_iter(self.vms_on(id).map(|vm| vm.meta.id)) {
+        let vms = self.vms_on(id).filter(|_| !self.is_from_0_2);
+        for vm in Vec::from_iter(vms.map(|vm| vm.meta.id)) {
             self.update_vm(vm, StoredVmStatus::record_created_disks);
             for host in self.vm(vm).map(Vm::hosts).into_iter().flatten() {
                 self.touch_host(host);

@@ -14,7 +14,7 @@ use uuid::Builder;
 use crate::apply::lifecycle::Lifecycle as _;
 use crate::apply::transaction::Transaction;
 use crate::command::{MemberRelease, UpgradeCommand, UpgradeProgress};
-use crate::controllers::upgrade::plan;
+use crate::constraints::upgrade::plan;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::event::EventKind;
 use crate::resources::image::ImageSpec;

@@ -5,14 +5,14 @@ use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{HostId, Millis, Name, ObjectId, OperationId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
-use crate::apply::transaction::Transaction;
+use crate::apply::transaction::{HostPurpose, Transaction};
 use crate::command::{NewVm, StartPolicy};
+use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
 use crate::resources::federation::reservation::{Reservation, ReservationCommand, ReservationSpec};
 use crate::resources::host::ResourceUsage;
 use crate::resources::{ResourceId, ResourceKind};
-use crate::scheduler;
 use crate::state::State;
 use crate::store::Manifest;
 
@@ -94,8 +94,10 @@ impl Transaction<'_> {
             start: StartPolicy::Start,
             operation: OperationId::from_uuid(id.as_uuid()),
         })?;
-        let Some(host) = scheduler::choose(self, &vm).and_then(|host| self.host(host)) else {
-            let message = format!("no host can take {vm}: {}", scheduler::why_unplaced(self, &vm));
+        let host = self.choose_host(self, &vm, HostPurpose::Start { excluded: &[].into() });
+        let Some(host) = host.and_then(|host| self.host(host)) else {
+            let message =
+                format!("no host can take {vm}: {}", constraints::why_unplaced(self, &vm));
             return Err(Rejection::new(RejectionCode::Infeasible, message));
         };
         let (cpus, memory) = vm.size();

@@ -4,12 +4,12 @@ use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::{HostId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
+use crate::constraints::drain;
 use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::Drain;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
-use crate::scheduler::drain::{self, DrainStep};
 
 impl Transaction<'_> {
     /// Cordons a host and starts migrating its VMs away.
@@ -43,9 +43,9 @@ impl Transaction<'_> {
         let Some(host) = self.host(id) else { return Ok(Outcome::Done) };
         let Some(drain) = &host.status.drain else { return Ok(Outcome::Done) };
         let (name, operation) = (host.meta.name.clone(), drain.operation);
-        let (kind, message, status) = match drain::next(self, host, drain) {
-            DrainStep::Migrate(_) | DrainStep::Wait => return Ok(Outcome::Done),
-            DrainStep::Done => {
+        let (kind, message, status) = match drain::result(self, host, drain) {
+            None => return Ok(Outcome::Done),
+            Some(Ok(())) => {
                 let left = host.describe_volumes().map_or_else(
                     || "no VMs or volumes remain".to_owned(),
                     |volumes| format!("no VMs remain, but it still has {volumes}"),
@@ -53,7 +53,7 @@ impl Transaction<'_> {
                 let message = format!("host {name} is drained: {left}");
                 (EventKind::HostDrained, message, OperationStatus::Done)
             }
-            DrainStep::Stuck(reason) => {
+            Some(Err(reason)) => {
                 let message = format!("drain of host {name} stopped: {reason}");
                 (EventKind::HostDrainStopped, message, OperationStatus::Failed { reason })
             }

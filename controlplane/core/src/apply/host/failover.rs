@@ -21,13 +21,13 @@ use novacron_protocol::vm::{
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
 use crate::apply::transaction::Transaction;
+use crate::constraints::colocation;
 use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::HostKey;
 use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::resources::vm::Vm;
-use crate::scheduler::colocation;
 
 impl Transaction<'_> {
     /// Reassigns VMs from the failed host `from` to other hosts. `moves` pairs each VM with its new
@@ -67,7 +67,7 @@ impl Transaction<'_> {
         moves: &[(VmId, Option<HostId>)],
         checked: &mut BTreeSet<VmId>,
     ) {
-        let Some(vm) = self.vm(id).filter(|vm| self.is_sole_owner(from, vm)) else { return };
+        let Some(vm) = self.vm(id).filter(|vm| self.may_fail_over(from, vm)) else { return };
         if vm.status.target == TargetState::Absent {
             self.evict(id, from);
             return self.purge_vm(id);
@@ -81,7 +81,7 @@ impl Transaction<'_> {
         let may_leave = |vm: &Vm| {
             moves.contains(&(vm.meta.id, to))
                 && vm.status.target != TargetState::Absent
-                && self.is_sole_owner(from, vm)
+                && self.may_fail_over(from, vm)
                 && !self.host(from).is_some_and(|host| self.has_only_copy(host, vm))
         };
         let vms = colocation::colocated(self, vm);

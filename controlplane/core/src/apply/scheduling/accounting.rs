@@ -7,10 +7,10 @@ use novacron_protocol::{HostId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::command::{Command, HostCommand, VmCommand};
+use crate::constraints::filter::can_restart;
+use crate::constraints::reserve::StandbySearch;
 use crate::resources::event::EventKind;
 use crate::resources::{ResourceId, ResourceKind};
-use crate::scheduler::filter::can_restart;
-use crate::scheduler::reserve::StandbySearch;
 
 /// Number of hosts after which one command stops searching for standby hosts, so that a large
 /// outage cannot stall the log. The remaining VMs are retried when they or a host change.

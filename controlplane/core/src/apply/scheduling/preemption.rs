@@ -9,13 +9,14 @@ use novacron_protocol::vm::{StopMode, TargetState};
 use novacron_protocol::{HostId, VmId};
 
 use crate::apply::transaction::Transaction;
+use crate::constraints::{self, preemption};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::vm::Vm;
 use crate::resources::vm::action::VmAction;
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::preemption::{Preemption, PreemptionPhase};
-use crate::scheduler::{self, preemption};
 
 impl Transaction<'_> {
     pub(crate) fn preempt(&mut self, id: VmId, host: HostId, victims: &[VmId]) -> ApplyResult {
@@ -71,7 +72,7 @@ impl Transaction<'_> {
         if !vm.restarts_after_preemption() {
             return Err(conflict!("{vm} is not waiting to start after a preemption"));
         }
-        self.check_preemption(vm, &VmAction::Start)?;
+        self.check_room_to_restart(vm)?;
         let message = format!("{vm} is starting again after its preemption");
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         self.update_preemption(id, &VmAction::Start);
@@ -79,31 +80,22 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Rejects an `action` that would run a preempted guest without a reservation.
-    pub(crate) fn check_preemption(&self, vm: &Vm, action: &VmAction) -> Result<(), Rejection> {
-        match action {
-            _ if vm.status.preemption.is_none() => Ok(()),
-            VmAction::Stop(_) | VmAction::Delete { .. } => Ok(()),
-            _ if !vm.is_released() => Err(conflict!("{vm} is being preempted")),
-            VmAction::TakeSnapshot(_) | VmAction::DeleteSnapshot(_) => Ok(()),
-            VmAction::Start => {
-                self.check_not_migrating(vm)?;
-                let reasons = preemption::reasons_against_restart(self, vm);
-                if reasons.is_empty() {
-                    return Ok(());
-                }
-                let reasons = scheduler::describe(vm, &reasons);
-                let message = format!(
-                    "cannot start {vm}: it was preempted, and its host has no room: {reasons}; \
-                     migrate it to another host"
-                );
-                Err(Rejection::new(RejectionCode::Infeasible, message))
-            }
-            _ => Err(conflict!("{vm} was preempted; start it first")),
+    /// Checks that a preempted VM can have its resources back.
+    pub(crate) fn check_room_to_restart(&self, vm: &Vm) -> Result<(), Rejection> {
+        self.admit(vm, VmRequest::EndPreemption)?;
+        let reasons = preemption::reasons_against_restart(self, vm);
+        if reasons.is_empty() {
+            return Ok(());
         }
+        let reasons = constraints::describe(vm, &reasons);
+        let message = format!(
+            "cannot start {vm}: it was preempted, and its host has no room: {reasons}; migrate it \
+             to another host"
+        );
+        Err(Rejection::new(RejectionCode::Infeasible, message))
     }
 
-    /// Updates the preemption of a VM for an `action` that [`Self::check_preemption`] accepted.
+    /// Updates the preemption of a VM for an accepted `action`.
     pub(crate) fn update_preemption(&mut self, id: VmId, action: &VmAction) {
         let current = self.vm(id).and_then(|vm| vm.status.preemption.as_deref().copied());
         match (current, action) {

@@ -6,12 +6,12 @@ use novacron_protocol::scheduling::rebalance::{PLAN_MOVES_MAX, PlannedMove, Reba
 
 use crate::apply::transaction::Transaction;
 use crate::command::RebalanceCommand;
+use crate::constraints::drain;
+use crate::constraints::rebalance::{self, PlanStep};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::scheduling::rebalance::ActivePlan;
-use crate::scheduler::drain;
-use crate::scheduler::rebalance::execution::{self, PlanStep};
 
 impl Transaction<'_> {
     pub(crate) fn execute_rebalance(&mut self, command: &RebalanceCommand) -> ApplyResult {
@@ -20,7 +20,7 @@ impl Transaction<'_> {
             RebalanceCommand::Start { moves, is_automatic } => {
                 self.start_rebalance(moves, *is_automatic)?;
             }
-            RebalanceCommand::Advance => match execution::next(self, self.clock) {
+            RebalanceCommand::Advance => match rebalance::next(self, self.clock) {
                 PlanStep::Wait => {}
                 PlanStep::Migrate(planned) => self.start_planned_move(&planned),
                 PlanStep::Done => self.end_rebalance(None),
@@ -58,7 +58,7 @@ impl Transaction<'_> {
         };
         let plan =
             ActivePlan { moves: moves.to_vec(), started: 0, accepted_at: self.clock, is_automatic };
-        if let Some(reason) = execution::obstacle(self, &plan, first, self.clock) {
+        if let Some(reason) = rebalance::obstacle(self, &plan, first, self.clock) {
             return Err(conflict!("cannot rebalance: {reason}"));
         }
         let rebalancer = Arc::make_mut(&mut self.rebalancer);

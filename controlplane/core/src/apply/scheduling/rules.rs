@@ -1,9 +1,9 @@
 //! Checks the placement rules of new and edited VMs against the rest of the cluster.
 
 use crate::apply::transaction::Transaction;
+use crate::constraints::rules;
 use crate::outcome::{Rejection, RejectionCode};
 use crate::resources::vm::Vm;
-use crate::scheduler::rules;
 
 impl Transaction<'_> {
     /// Checks that the policy of `vm` exists and that no rule contradicts one of another VM.

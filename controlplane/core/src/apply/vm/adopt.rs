@@ -8,12 +8,12 @@ use novacron_protocol::HostId;
 use super::check_feasible;
 use crate::apply::transaction::Transaction;
 use crate::command::NewVm;
+use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::ResourceUsage;
 use crate::resources::operation::{OperationKind, OperationSubject};
-use crate::scheduler;
 
 impl Transaction<'_> {
     pub(crate) fn adopt_vm(&mut self, host: HostId, new: &NewVm) -> ApplyResult {
@@ -30,7 +30,7 @@ impl Transaction<'_> {
         // The libvirt domain already exists on this host and only comes under NovaCron's
         // management. Check the host's capacity, but accept a host that is cordoned (closed to new
         // VMs).
-        let reasons = scheduler::reasons_against_resize(&vm, host, &ResourceUsage::default());
+        let reasons = constraints::reasons_against_resize(&vm, host, &ResourceUsage::default());
         check_feasible(&vm, host, &reasons)?;
         let message = format!("{vm} adopted on {host}");
         let (id, host, operation) = (new.id, host.meta.id, new.operation);

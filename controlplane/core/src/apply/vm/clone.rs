@@ -10,12 +10,13 @@ use novacron_protocol::{LogIndex, VmId};
 use super::check_feasible;
 use crate::apply::transaction::Transaction;
 use crate::command::{NewClone, NewVm};
-use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::constraints;
+use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationSubject};
-use crate::resources::vm::{Vm, action};
-use crate::scheduler;
+use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 
 impl Transaction<'_> {
     pub(crate) fn clone_vm(
@@ -27,12 +28,7 @@ impl Transaction<'_> {
         self.target_project = self.project_of(ResourceId::Vm(source)).cloned();
         let source = self.resources.vms.require_unchanged(source, expected)?;
         self.require_capability(source, Capability::Clone)?;
-        let status = source.display_status(&self.observed(source));
-        if let Some(why) = action::copy_rejection(source.status.target, status) {
-            return Err(conflict!("{source} {why}"));
-        }
-        self.check_not_migrating(source)?;
-        source.check_not_restoring()?;
+        self.admit(source, VmRequest::Clone)?;
         let Some(host) = self.host_of(source) else {
             return Err(conflict!("cannot clone {source}: it has no host"));
         };
@@ -53,7 +49,7 @@ impl Transaction<'_> {
         vm.status.has_secure_boot_keys = source.status.has_secure_boot_keys;
         vm.status.origin = DiskOrigin::Vm(source.meta.id);
         if let Err(mut rejection) =
-            check_feasible(&vm, host, &scheduler::reasons_against(self, &vm, host))
+            check_feasible(&vm, host, &constraints::reasons_against(self, &vm, host))
         {
             rejection.message.push_str("; a clone must be on the same host as its source");
             return Err(rejection);
@@ -65,29 +61,6 @@ impl Transaction<'_> {
         self.assign_host(id, host);
         self.emit(EventKind::VmPlaced, ResourceId::Vm(id), message);
         Ok(Outcome::Vm { vm: id, operation })
-    }
-
-    /// Whether a clone is still copying the disks of the VM `source`.
-    pub(crate) fn is_being_cloned(&self, source: &Vm) -> bool {
-        source
-            .status
-            .host
-            .is_some_and(|host| self.vms_on(host).any(|vm| vm.source() == Some(source.meta.id)))
-    }
-
-    /// Fails if the VM `source` is being cloned. Its disks must not be removed until they have been
-    /// copied.
-    pub(crate) fn check_not_cloned(&self, source: &Vm) -> Result<(), Rejection> {
-        let needs = |vm: &&Vm| {
-            vm.source() == Some(source.meta.id) && vm.status.target != TargetState::Absent
-        };
-        match source.status.host.and_then(|host| self.vms_on(host).find(needs)) {
-            None => Ok(()),
-            Some(clone) => Err(conflict!(
-                "{source} is being cloned; wait for clone {} to finish, or delete the clone",
-                clone.meta.name
-            )),
-        }
     }
 
     /// Handles the reported `state` of a VM whose disks are being cloned from another VM or

@@ -7,18 +7,18 @@ use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::limits::DISK_MOVES_PER_HOST_MAX;
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::storage::disk_move::{DiskMove, DiskMoveOutcome, DiskMovePhase, MoveDisks};
-use novacron_protocol::vm::DiskOrigin;
 use novacron_protocol::{LogIndex, Name, OperationId, VmId};
 
 use super::check_feasible;
 use crate::apply::transaction::Transaction;
+use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::disk_move::DiskMoveQueue;
-use crate::resources::vm::{Vm, action};
-use crate::scheduler;
 
 impl Transaction<'_> {
     pub(crate) fn move_disks(
@@ -30,7 +30,7 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
         self.require_capability(vm, Capability::Volumes)?;
-        self.check_not_migrating(vm)?;
+        self.admit(vm, VmRequest::MoveDisks)?;
         if let Some(reason) = self.disk_move_rejection(vm) {
             return Err(conflict!("cannot move the disks of {vm}: it {reason}"));
         }
@@ -48,7 +48,7 @@ impl Transaction<'_> {
                 ));
             }
             let (moved, before) = (moved.measured(), vm.usage());
-            let reasons = scheduler::filter::reasons_against_growth(self, &moved, host, &before);
+            let reasons = constraints::filter::reasons_against_growth(self, &moved, host, &before);
             check_feasible(vm, host, &reasons)?;
         }
         let mut moving = vm.clone();
@@ -67,15 +67,11 @@ impl Transaction<'_> {
         let moves = neighbours.filter(|other| other.status.disk_move.is_some()).count();
         let has_snapshots = vm.status.seen.as_ref().is_some_and(|seen| seen.has_snapshots);
         let checks = [
-            (self.open_operation_of(vm.meta.id).is_some(), "has an operation in progress"),
-            (vm.status.origin != DiskOrigin::Image, "is still receiving its disks"),
-            (self.is_being_cloned(vm), "is being cloned"),
             (vm.spec.replicate.is_some(), "is replicated; remove `replicate` first"),
             (has_snapshots, "has snapshots, which would be lost; delete them first"),
             (moves >= DISK_MOVES_PER_HOST_MAX, "must wait for other moves on its host"),
         ];
-        action::copy_rejection(vm.status.target, vm.display_status(&self.observed(vm)))
-            .or_else(|| checks.into_iter().find_map(|(fails, reason)| fails.then_some(reason)))
+        checks.into_iter().find_map(|(fails, reason)| fails.then_some(reason))
     }
 
     /// Drops the waiting disks, and asks the host to give up the current one if it still can.

@@ -5,14 +5,15 @@ use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{ObservedVm, OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
-use crate::apply::transaction::Transaction;
+use crate::apply::transaction::{HostPurpose, Transaction};
+use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::admission::{VmActivity, VmRequest};
 use crate::resources::vm::migration::{Migration, MigrationEvent, MigrationReadiness, Phase};
 use crate::resources::vm::{Vm, VmReport};
-use crate::scheduler;
 
 impl Transaction<'_> {
     pub(crate) fn migrate_vm(
@@ -24,7 +25,7 @@ impl Transaction<'_> {
         expected: Option<LogIndex>,
     ) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
-        self.check_migratable(vm)?;
+        self.check_migratable(vm, VmRequest::Migrate)?;
         let to = self.choose_destination(vm, to)?;
         let (usage, name, attempt) = (vm.usage(), vm.meta.name.clone(), vm.status.attempts + 1);
         let from = self.host_name(vm.status.host);
@@ -55,77 +56,40 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Rejects a command while `vm` is in any phase of a migration or disk move.
-    pub(crate) fn check_not_migrating(&self, vm: &Vm) -> Result<(), Rejection> {
-        vm.check_not_changing_cluster()?;
-        let name = &vm.meta.name;
-        if let Some(queue) = &vm.status.disk_move {
-            return Err(conflict!("VM {name} is moving {}", queue.describe()));
-        }
-        if let Some(migration) = &vm.status.migration {
-            let other = self.host_name(Some(migration.peer));
-            let message = match migration.phase {
-                Phase::Cleanup if !self.is_connected(migration.peer) => format!(
-                    "host {other} has an old copy of VM {name} and is unreachable; reconnect \
-                     the host or remove it with --lost"
-                ),
-                Phase::Cleanup => {
-                    format!(
-                        "host {other} is still removing its old copy of VM {name}; retry in a \
-                         few seconds"
-                    )
-                }
-                _ => format!("VM {name} is migrating"),
-            };
-            return Err(conflict!("{message}"));
-        }
-        Ok(())
-    }
-
-    /// Checks that `vm` is known to be running, paused or stopped, with no operation in progress.
-    pub(crate) fn check_migratable(&self, vm: &Vm) -> Result<(), Rejection> {
+    /// Admits a migration of `vm`, which must be known to be running, paused or stopped.
+    pub(crate) fn check_migratable(&self, vm: &Vm, request: VmRequest) -> Result<(), Rejection> {
         self.require_capability(vm, Capability::Migration)?;
-        self.check_not_migrating(vm)?;
-        let name = &vm.meta.name;
-        // Check the VM's power state before checking for a running operation, because the power
-        // state gives the more useful error message.
+        // The power state says more than the bare fact that an operation is open.
+        if self.activities(vm) != [VmActivity::Busy] {
+            self.admit(vm, request)?;
+        }
         if let MigrationReadiness::NotYet(reason) | MigrationReadiness::Blocked(reason) =
             vm.readiness(&self.observed(vm))
         {
-            return Err(conflict!("VM {name} cannot migrate: {reason}"));
+            return Err(conflict!("{vm} cannot migrate: {reason}"));
         }
-        if let Some(open) = self.open_operation_of(vm.meta.id) {
-            return Err(conflict!(
-                "{} of VM {name} is in progress; cancel it or wait",
-                open.spec.kind
-            ));
+        if self.host_of(vm).is_some_and(|host| host.status.connectivity == Connectivity::Down) {
+            return Err(conflict!("{vm} cannot migrate: its host is down"));
         }
-        if self.is_being_cloned(vm) {
-            return Err(conflict!("VM {name} cannot migrate: it is being cloned"));
-        }
-        let host = self.host_of(vm);
-        if host.is_some_and(|host| host.status.connectivity == Connectivity::Down) {
-            return Err(conflict!("VM {name} cannot migrate: its host is down"));
-        }
-        Ok(())
+        self.admit(vm, request).map(drop)
     }
 
     /// Returns the destination host for migrating `vm`. If the user requested the host `to`, checks
-    /// that it can run the VM. Otherwise the scheduler picks a host.
+    /// that it can run the VM. Otherwise the proposer has chosen one.
     fn choose_destination(&self, vm: &Vm, to: Option<HostId>) -> Result<HostId, Rejection> {
         let infeasible = |message| Rejection::new(RejectionCode::Infeasible, message);
         if let Some(id) = to {
             let host = self.resources.hosts.require(id)?;
-            let reasons = scheduler::reasons_against_move(self, vm, host);
+            let reasons = constraints::reasons_against_move(self, vm, host);
             if reasons.is_empty() {
                 return Ok(id);
             }
-            let reasons = scheduler::describe(vm, &reasons);
+            let reasons = constraints::describe(vm, &reasons);
             let message = format!("{host} cannot take {vm}: {reasons}");
             return Err(infeasible(message));
         }
-        scheduler::choose_move(self, vm).ok_or_else(|| {
-            let reasons = scheduler::why_no_destination(self, vm);
+        self.choose_host(self, vm, HostPurpose::Migration).ok_or_else(|| {
+            let reasons = constraints::why_no_destination(self, vm);
             infeasible(format!("no host can take {vm}: {reasons}"))
         })
     }

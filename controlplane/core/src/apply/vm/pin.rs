@@ -5,11 +5,12 @@ use novacron_protocol::{HostId, LogIndex, VmId};
 
 use super::check_feasible;
 use crate::apply::transaction::Transaction;
+use crate::constraints::{FilterReason, platform};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
-use crate::resources::vm::{Vm, action};
-use crate::scheduler::{FilterReason, platform};
+use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 
 impl Transaction<'_> {
     /// Pins a VM that is about to start on `host`. After a failover, the VM keeps its pin unless
@@ -32,10 +33,7 @@ impl Transaction<'_> {
     /// Pins a VM to the current baseline of the cluster, from its next start.
     pub(crate) fn repin_vm(&mut self, id: VmId, expected: Option<LogIndex>) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
-        if let Some(reason) = action::edit_rejection(vm.status.target) {
-            return Err(conflict!("{vm} {reason}"));
-        }
-        self.check_not_migrating(vm)?;
+        self.admit(vm, VmRequest::Repin)?;
         let host =
             self.host_of(vm).ok_or_else(|| conflict!("cannot repin {vm}: it has no host"))?;
         let pin = platform::baseline(self, &vm.spec, host);

@@ -9,7 +9,8 @@ use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
-use crate::resources::vm::{VmKey, action};
+use crate::resources::vm::VmKey;
+use crate::resources::vm::admission::VmRequest;
 use crate::store::{DEFAULT_PROJECT, name_with_id_suffix};
 
 impl Transaction<'_> {
@@ -24,10 +25,7 @@ impl Transaction<'_> {
         if vm.meta.name == *name {
             return Ok(outcome);
         }
-        if let Some(reason) = action::edit_rejection(vm.status.target) {
-            return Err(conflict!("{vm} {reason}"));
-        }
-        self.check_not_migrating(vm)?;
+        self.admit(vm, VmRequest::Rename)?;
         if let Some(other) = self.resources.vms.by_name(vm.meta.project.as_str(), name) {
             let message = format!("cannot rename {vm}: {other} already exists");
             return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));

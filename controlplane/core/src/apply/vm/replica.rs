@@ -9,27 +9,27 @@ use novacron_protocol::{HostId, VmId};
 
 use super::check_feasible;
 use crate::apply::transaction::Transaction;
+use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::replica::{Replica, ReplicaSet, format_minute};
-use crate::scheduler;
 
 impl Transaction<'_> {
     /// Makes a host the destination of a VM's disk replication, after checking that the host is
     /// still suitable.
     pub(crate) fn place_replica(&mut self, id: VmId, host_id: HostId) -> ApplyResult {
         let vm = self.resources.vms.require(id)?;
-        vm.check_not_changing_cluster()?;
-        if vm.spec.replicate.is_none() || vm.status.host.is_none() || vm.status.migration.is_some()
-        {
+        self.admit(vm, VmRequest::PlaceReplica)?;
+        if vm.spec.replicate.is_none() || vm.status.host.is_none() {
             return Err(conflict!(
-                "cannot place a replica of {vm}: it is unreplicated, unplaced or migrating"
+                "cannot place a replica of {vm}: it is unreplicated or unplaced"
             ));
         }
         let host = self.require_host(host_id)?;
-        check_feasible(vm, host, &scheduler::reasons_against_replica(self, vm, host))?;
+        check_feasible(vm, host, &constraints::reasons_against_replica(self, vm, host))?;
         let address = host.address();
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let is_new = vm.status.replicas.on(host_id).is_none();

@@ -7,13 +7,14 @@ use novacron_protocol::{ByteCount, HostId, ImageId, LogIndex, Name, OperationId,
 
 use super::{BootMedia, check_feasible, normalize};
 use crate::apply::transaction::Transaction;
+use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationSubject};
+use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::replica::ReplicaSet;
-use crate::resources::vm::{Vm, action};
-use crate::scheduler;
 
 impl Transaction<'_> {
     /// Validates a VM spec against the images of `project` and the storage pools. Returns the VM's
@@ -108,10 +109,7 @@ impl Transaction<'_> {
         expected: Option<LogIndex>,
     ) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
-        if let Some(reason) = action::edit_rejection(vm.status.target) {
-            return Err(conflict!("{vm} {reason}"));
-        }
-        self.check_not_migrating(vm)?;
+        self.admit(vm, VmRequest::Edit)?;
         let (boot, media) = self.check_spec(&vm.meta.project, spec)?;
         if spec.image != vm.spec.image {
             let message = "the image of a VM cannot be changed; create a new VM instead";
@@ -126,7 +124,7 @@ impl Transaction<'_> {
         self.check_disk_changes(vm, &disk_names_not_in(&spec.disks, &vm.spec.disks), &detached)?;
         let effect = spec.effect_since(&vm.spec);
         if effect >= Some(ChangeEffect::Live) && vm.status.host.is_some() {
-            vm.check_not_restoring()?;
+            self.admit(vm, VmRequest::ChangeHardware)?;
         }
         let mut changed = Vm { spec: spec.clone(), ..vm.clone() };
         changed.meta.labels = spec.labels.clone();
@@ -149,7 +147,8 @@ impl Transaction<'_> {
         let starts_needing_lease =
             changed.spec.needs_lease() && (!vm.spec.needs_lease() || loses_fencing);
         if let Some(host) = self.host_of(vm) {
-            let reasons = scheduler::filter::reasons_against_growth(self, &changed, host, &before);
+            let reasons =
+                constraints::filter::reasons_against_growth(self, &changed, host, &before);
             check_feasible(vm, host, &reasons)?;
             if changed.spec.memory_limit() < before.memory {
                 changed.status.held_memory = before.memory;
@@ -202,8 +201,8 @@ impl Transaction<'_> {
                 conflict!("cannot change the dedicated resources of {vm}: stop it first");
             return Err(rejection.on("dedicated"));
         }
-        let shortage = scheduler::dedicated::shortage(self, edited, host);
-        check_feasible(vm, host, shortage.map(scheduler::FilterReason::Dedicated).as_slice())?;
+        let shortage = constraints::dedicated::shortage(self, edited, host);
+        check_feasible(vm, host, shortage.map(constraints::FilterReason::Dedicated).as_slice())?;
         Ok(Some(host.meta.id))
     }
 
@@ -257,7 +256,7 @@ impl Transaction<'_> {
         detached: &[Name],
     ) -> Result<(), Rejection> {
         if !detached.is_empty() {
-            self.check_not_cloned(vm)?;
+            self.admit(vm, VmRequest::DetachDisk)?;
         }
         // Disk changes are normally rejected while a VM restarts from its disk replica. That
         // restart fails if one of the VM's disks was never replicated. After a failure, allow

@@ -8,7 +8,6 @@
 //! disabled until an operator finalizes the upgrade, which raises [`State::version`].
 
 mod health;
-mod plan;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +20,6 @@ use novacron_protocol::wire::upgrade::{NodeAction, NodeReport, NodeRequest, Upda
 use novacron_protocol::{MemberId, ObjectId};
 
 use self::health::NodeHistory;
-pub use self::plan::plan;
 use crate::command::{Command, UpgradeCommand, UpgradeProgress};
 use crate::resources::member::{Member, MemberRole};
 use crate::state::State;

@@ -10,6 +10,7 @@ use novacron_protocol::vm::{OneShotKind, StopMode, TargetState};
 use serde::{Deserialize, Serialize};
 
 use super::Vm;
+use super::admission::VmRequest;
 use crate::resources::operation::OperationKind;
 
 const DELETING: &str = "is being deleted";
@@ -28,6 +29,35 @@ pub enum VmAction {
     TakeSnapshot(Name),
     Revert(Name),
     DeleteSnapshot(Name),
+}
+
+impl VmAction {
+    pub(crate) const fn request(&self) -> VmRequest {
+        match self {
+            Self::Start => VmRequest::Start,
+            Self::Stop(StopMode::Force) => VmRequest::ForceStop,
+            Self::Stop(_) => VmRequest::Stop,
+            Self::Restart(_) => VmRequest::Restart,
+            Self::Delete { .. } => VmRequest::Delete,
+            Self::Pause => VmRequest::Pause,
+            Self::Resume => VmRequest::Resume,
+            Self::Reset => VmRequest::Reset,
+            Self::TakeSnapshot(_) => VmRequest::TakeSnapshot,
+            Self::Revert(_) => VmRequest::Revert,
+            Self::DeleteSnapshot(_) => VmRequest::DeleteSnapshot,
+        }
+    }
+
+    /// Whether the action asks for the power state that a VM is meant to have, and has.
+    pub(crate) const fn keeps_power_state(&self, target: TargetState, status: VmStatus) -> bool {
+        matches!(
+            (self, target, status),
+            (Self::Start, TargetState::Running, VmStatus::Running)
+                | (Self::Pause, TargetState::Paused, VmStatus::Paused)
+                // A stopped VM migrates as a paused domain.
+                | (Self::Stop(_), TargetState::Stopped, VmStatus::Stopped | VmStatus::Paused)
+        )
+    }
 }
 
 /// The operation and desired state that result from a [`VmAction`].
@@ -76,33 +106,36 @@ impl ActionIntent {
     }
 }
 
-/// Returns the reason why `action` is not allowed, or `None` if it is allowed. `target` is the VM's
-/// desired power state. The reason is a phrase such as "is not paused", to be printed after the
-/// VM's name.
-pub fn rejection(action: &VmAction, target: TargetState, status: VmStatus) -> Option<&'static str> {
+/// Returns why a VM's power state does not allow `request`, as a phrase such as "is not paused".
+/// `target` is the desired power state.
+pub(crate) fn rejection(
+    request: VmRequest,
+    target: TargetState,
+    status: VmStatus,
+) -> Option<&'static str> {
+    use VmRequest as R;
     use VmStatus::{Deleting, Failed, Paused, Stopped, Stopping};
-    match (action, status) {
-        (VmAction::Delete { .. }, _) => None,
+    match (request, status) {
+        (R::Delete | R::PlaceReplica, _) => None,
         _ if target == TargetState::Absent || status == Deleting => Some(DELETING),
-        (VmAction::Stop(_), _) => None,
-        (VmAction::Start, Paused) => Some("is paused; resume it instead"),
-        (VmAction::Start, _) => None,
-        (VmAction::Restart(_), _) => match target {
+        (R::Start, Paused) => Some("is paused; resume it instead"),
+        (R::Restart, _) => match target {
             TargetState::Running => None,
             TargetState::Paused => Some("is paused; resume it first"),
             TargetState::Stopped | TargetState::Absent => Some("is stopped; start it instead"),
         },
-        (VmAction::Resume, Paused) => None,
-        (VmAction::Resume, _) if target == TargetState::Paused => None,
-        (VmAction::Resume, _) => Some("is not paused"),
-        (VmAction::Pause | VmAction::Reset, Stopped | Stopping | Failed) => Some("is not running"),
-        _ => copy_rejection(target, status),
+        (R::Resume, _) if status != Paused && target != TargetState::Paused => {
+            Some("is not paused")
+        }
+        (R::Pause | R::Reset, Stopped | Stopping | Failed) => Some("is not running"),
+        (R::Pause | R::Reset | R::Clone | R::MoveDisks, _)
+        | (R::TakeSnapshot | R::Revert | R::DeleteSnapshot, _) => copy_rejection(status),
+        _ => None,
     }
 }
 
 /// The reason why a VM cannot be snapshotted or cloned, if any.
-pub fn copy_rejection(target: TargetState, status: VmStatus) -> Option<&'static str> {
-    let status = if target == TargetState::Absent { VmStatus::Deleting } else { status };
+fn copy_rejection(status: VmStatus) -> Option<&'static str> {
     match status {
         VmStatus::Deleting => Some(DELETING),
         VmStatus::Unknown => Some(UNREACHABLE),
@@ -113,11 +146,6 @@ pub fn copy_rejection(target: TargetState, status: VmStatus) -> Option<&'static 
         VmStatus::Failed => Some("has failed, so its state is uncertain"),
         VmStatus::Stopping => Some("is stopping; wait until it has stopped"),
     }
-}
-
-/// The reason why a VM's spec cannot be edited, if any.
-pub fn edit_rejection(target: TargetState) -> Option<&'static str> {
-    (target == TargetState::Absent).then_some(DELETING)
 }
 
 /// The reason why a VM's console, display or guest agent is unavailable, if any.
@@ -174,11 +202,19 @@ mod tests {
         let it = |why: &str| format!("it {why}");
         for (verb, action) in &actions {
             for status in VmStatus::ALL {
-                line(verb, status, rejection(action, usual_target(status), status).map(it));
+                line(
+                    verb,
+                    status,
+                    rejection(action.request(), usual_target(status), status).map(it),
+                );
             }
         }
         for status in VmStatus::ALL {
-            line("clone", status, copy_rejection(usual_target(status), status).map(it));
+            line(
+                "clone",
+                status,
+                rejection(VmRequest::Clone, usual_target(status), status).map(it),
+            );
         }
         for status in VmStatus::ALL {
             let rejection =
@@ -189,7 +225,7 @@ mod tests {
             line("migrate", status, rejection);
         }
         for status in VmStatus::ALL {
-            line("edit", status, edit_rejection(usual_target(status)).map(it));
+            line("edit", status, rejection(VmRequest::Edit, usual_target(status), status).map(it));
         }
         for status in VmStatus::ALL {
             line("console", status, console_rejection(status).map(it));

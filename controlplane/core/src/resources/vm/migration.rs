@@ -163,24 +163,10 @@ impl Vm {
 
     /// Whether the VM can migrate, given its desired and observed power states.
     pub fn readiness(&self, observed: &ObservedState) -> MigrationReadiness {
-        if self.status.target != TargetState::Absent {
-            // QEMU also carries out cold migrations, and cannot save the state of a VFIO device.
-            if !self.spec.dedicated.devices.is_empty() {
-                let reason = "it has PCI devices; stop it and remove `dedicated.devices` first";
-                return MigrationReadiness::Blocked(reason.to_owned());
-            }
-            if let Some(moving) = &self.status.cluster_move {
-                return MigrationReadiness::NotYet(format!("it is {}", moving.describe()));
-            }
-            if self.status.restore.is_some() {
-                return MigrationReadiness::NotYet("it is being restored from a backup".to_owned());
-            }
-            if self.status.disk_move.is_some() {
-                return MigrationReadiness::NotYet("its disks are moving".to_owned());
-            }
-            if self.preemptor().is_some() {
-                return MigrationReadiness::NotYet("it is being preempted".to_owned());
-            }
+        // QEMU also carries out cold migrations, and cannot save the state of a VFIO device.
+        if self.status.target != TargetState::Absent && !self.spec.dedicated.devices.is_empty() {
+            let reason = "it has PCI devices; stop it and remove `dedicated.devices` first";
+            return MigrationReadiness::Blocked(reason.to_owned());
         }
         let reason = match observed {
             ObservedState::Known { reason, .. } => reason,

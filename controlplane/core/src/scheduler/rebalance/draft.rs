@@ -10,14 +10,14 @@ use novacron_protocol::scheduling::rebalance::{MoveCost, MoveReason, PLAN_MOVES_
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{Bitrate, ByteCount, HostId, Millis, Timestamp, VmId};
 
-use super::execution::is_movable;
+use crate::constraints::filter::{FilterReason, can_restart, reasons_against_move_with};
+use crate::constraints::rebalance::is_movable;
+use crate::constraints::reserve;
+use crate::constraints::rules::{RuleSet, soft_taints};
 use crate::forecast::Forecasts;
 use crate::resources::host::Host;
 use crate::resources::scheduling::rebalance::MoveBudget;
 use crate::resources::vm::Vm;
-use crate::scheduler::filter::{FilterReason, can_restart, reasons_against_move_with};
-use crate::scheduler::reserve;
-use crate::scheduler::rules::{RuleSet, soft_taints};
 use crate::state::State;
 
 /// For this many cooldowns, a VM does not return to the host that it last left.
@@ -139,8 +139,7 @@ impl<'a> DraftPlan<'a> {
         if !settings.across_sites && from.site() != to.site() {
             return Err(MoveRefusal::OtherSite);
         }
-        let is_cloned = state.vms_on(from.meta.id).any(|it| it.source() == Some(vm.meta.id));
-        if is_cloned || !is_movable(state, vm, self.inputs.at) {
+        if !is_movable(state, vm, self.inputs.at) {
             return Err(MoveRefusal::Busy);
         }
         let rules = RuleSet::new(state, vm);

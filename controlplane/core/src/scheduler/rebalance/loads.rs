@@ -8,8 +8,8 @@ use novacron_protocol::vm::TargetState;
 use novacron_protocol::{ByteCount, HostId, Millis, VmId};
 
 use super::draft::{DraftPlan, PlanInputs, transfer_sizes};
-use super::execution::is_movable;
 use super::search::{CPU_PEAK, CPU_RECENT, HostLoad, LoadModel, LoadVector, VmLoad};
+use crate::constraints::rebalance::is_movable;
 use crate::forecast::{Forecasts, VmForecast, active_vms};
 use crate::resources::host::Host;
 use crate::resources::vm::Vm;

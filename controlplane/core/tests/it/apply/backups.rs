@@ -29,12 +29,12 @@ use crate::fixture::{Fixture, code, host, id, name, new_vm, operation, vm};
 const LOCAL: u128 = 700;
 const OFFSITE: u128 = 701;
 
-pub(super) fn object(n: u128) -> ObjectId {
+pub(crate) fn object(n: u128) -> ObjectId {
     ObjectId::from_uuid(id(n))
 }
 
 /// Two hosts, two repositories, and the VM `db` on h1.
-pub(super) fn cluster() -> Fixture {
+pub(crate) fn cluster() -> Fixture {
     let mut lab = Fixture::new();
     for (n, repository, text) in [(1, LOCAL, "local"), (2, OFFSITE, "offsite")] {
         lab.add_host(n, 8, 8);
@@ -48,13 +48,13 @@ pub(super) fn cluster() -> Fixture {
     lab
 }
 
-pub(super) fn start(lab: &mut Fixture, n: u128) -> ApplyResult {
+pub(crate) fn start(lab: &mut Fixture, n: u128) -> ApplyResult {
     let (id, operation, vm) = (object(n), operation(n), vm(1));
     let new = NewBackup { id, operation, vm, repository: None, full: false, protected: false };
     lab.apply(BackupCommand::Start(new))
 }
 
-pub(super) fn jobs(lab: &Fixture, on: u128) -> Vec<DesiredBackup> {
+pub(crate) fn jobs(lab: &Fixture, on: u128) -> Vec<DesiredBackup> {
     lab.state.desired_set(host(on)).unwrap().backups
 }
 
@@ -80,7 +80,7 @@ fn metadata(request: &DesiredBackup) -> BackupMetadata {
     }
 }
 
-pub(super) fn report(
+pub(crate) fn report(
     lab: &mut Fixture,
     from: u128,
     request: &DesiredBackup,
@@ -234,7 +234,7 @@ fn metadata_with_user_data_is_refused() {
 }
 
 /// Evaluates the built-in backup rules. Returns the VM's coverage and the firing rules.
-pub(super) fn assess(lab: &mut Fixture) -> (CoverageStatus, String) {
+pub(crate) fn assess(lab: &mut Fixture) -> (CoverageStatus, String) {
     let (mut evaluator, at) = (AlertEvaluator::default(), lab.clock());
     for rule in evaluator.start_round(&lab.state) {
         if let Some(command) = evaluator.evaluate(Duration::ZERO, at, &lab.state, &rule, &[]) {

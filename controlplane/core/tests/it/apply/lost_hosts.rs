@@ -3,7 +3,8 @@
 use novacron_controlplane_core::command::{
     FailoverScope, HostCommand, NewClone, OperationCommand, StartPolicy, VmAction, VmCommand,
 };
-use novacron_controlplane_core::scheduler::{self, failover};
+use novacron_controlplane_core::constraints;
+use novacron_controlplane_core::scheduler::failover;
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
@@ -59,8 +60,8 @@ fn lost_migration_source_can_be_removed() {
         (None, TargetState::Stopped, None)
     );
     assert_eq!(lab.state.host(host(2)).unwrap().status.allocated.vms, 0);
-    let reasons = scheduler::reasons_against(&lab.state, known, lab.state.host(host(2)).unwrap());
-    assert_eq!(reasons, [scheduler::FilterReason::Leftover]);
+    let reasons = constraints::reasons_against(&lab.state, known, lab.state.host(host(2)).unwrap());
+    assert_eq!(reasons, [constraints::FilterReason::Leftover]);
     assert_eq!(
         lab.state.desired_set(host(2)).unwrap().vms[0].retention,
         DiskRetention::All,

@@ -1,10 +1,12 @@
 //! Scenario tests of the state machine's commands.
 
+mod admission;
 mod alerts;
-mod backups;
+pub(crate) mod backups;
 pub(crate) mod ca_rotation;
 mod disk_moves;
 mod drills;
+mod host_choice;
 mod keys;
 mod logins;
 mod lost_hosts;

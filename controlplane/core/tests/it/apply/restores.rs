@@ -36,7 +36,7 @@ pub(crate) fn boot_test() -> Command {
     VmCommand::TestBackup(BootTestRequest { backup: object(1), vm: vm(2), operation, test }).into()
 }
 
-pub(super) fn backed_up(mut lab: Fixture) -> Fixture {
+pub(crate) fn backed_up(mut lab: Fixture) -> Fixture {
     start(&mut lab, 1).unwrap();
     let request = jobs(&lab, 1).remove(0);
     report(&mut lab, 1, &request, true).unwrap();

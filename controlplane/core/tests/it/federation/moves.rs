@@ -163,7 +163,7 @@ fn source_keeps_its_disks_until_the_vm_has_arrived_and_even_if_it_is_then_delete
     for side in [&mut east, &mut west] {
         let set = side.lab.state.desired_set(host(side.host)).unwrap();
         assert_eq!(Vec::from_iter(set.foreign_clusters.into_keys()), [side.peer]);
-        let stop = side.lab.act(1, VmAction::Stop(StopMode::Force), 901).unwrap_err();
+        let stop = side.lab.act(1, VmAction::Stop(StopMode::Graceful), 901).unwrap_err();
         assert!(stop.message.contains("is migrating"), "{stop}");
     }
     east.hand_over();
@@ -177,6 +177,21 @@ fn source_keeps_its_disks_until_the_vm_has_arrived_and_even_if_it_is_then_delete
     assert_eq!((east.result(), east.lab.state.vm(vm(1))), (OperationStatus::Done, None));
     let left = east.desired();
     assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::DetachedOnly));
+}
+
+#[test]
+fn forced_stop_cancels_a_move_and_fails_if_it_comes_too_late() {
+    let (mut east, mut west) = transferring();
+    west.lab.act(1, VmAction::Stop(StopMode::Force), 901).unwrap_err();
+    east.lab.act(1, VmAction::Stop(StopMode::Force), 901).unwrap();
+    assert_eq!(east.phase(), Some(Phase::Cancelling));
+    east.hand_over();
+    east.lab.report(1, VmState::Stopped, "").unwrap();
+    east.ask(&mut west);
+    west.lab.report(1, VmState::Running, "").unwrap();
+    assert_eq!(east.ask(&mut west), MoveResponse::Arrived);
+    let stop = &east.lab.state.operation(operation(901)).unwrap().status.state;
+    assert!(stop.reason().is_some_and(|reason| reason.contains("stop it there")), "{stop:?}");
 }
 
 #[test]

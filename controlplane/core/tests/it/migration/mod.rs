@@ -301,7 +301,7 @@ fn both_hosts_reserve_a_migrating_vm_and_failures_have_a_reason() {
     let rejection = migrate(&mut lab, 52).unwrap_err();
     assert_eq!(
         rejection.message,
-        "host h2 is still removing its old copy of VM web; retry in a few seconds"
+        "VM web is busy: host h2 is still removing its old copy; retry in a few seconds"
     );
 }
 

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::constraints::reserve;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::what_if::WhatIf;
 use novacron_controlplane_core::outcome::ApplyResult;
-use novacron_controlplane_core::scheduler::{self, HostIndex, reserve};
+use novacron_controlplane_core::scheduler::{self, HostIndex};
 use novacron_controlplane_core::store::{Manifest, default_project};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::scheduling::capacity::{FailureImpact, WhatIfAddition};

@@ -6,6 +6,7 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{
     ClusterCommand, FailoverScope, HostCommand, VmAction, VmCommand,
 };
+use novacron_controlplane_core::constraints;
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
@@ -99,7 +100,7 @@ fn place(lab: &mut Fixture, n: u128) -> Option<HostId> {
 
 fn reasons(lab: &Fixture, n: u128, on: u128) -> String {
     let (vm, host) = (lab.state.vm(vm(n)).unwrap(), lab.state.host(host(on)).unwrap());
-    let all = scheduler::reasons_against(&lab.state, vm, host);
+    let all = constraints::reasons_against(&lab.state, vm, host);
     Vec::from_iter(all.iter().map(ToString::to_string)).join("; ")
 }
 

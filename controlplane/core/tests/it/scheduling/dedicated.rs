@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use novacron_controlplane_core::command::{HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::constraints::dedicated;
 use novacron_controlplane_core::outcome::ApplyResult;
-use novacron_controlplane_core::scheduler::{self, dedicated};
+use novacron_controlplane_core::scheduler;
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::scheduling::dedicated::{
     CpuSet, DedicatedInventory, DedicatedResources, HugepageSize, NumaNode,

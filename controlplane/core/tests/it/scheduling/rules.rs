@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
+use novacron_controlplane_core::constraints;
+use novacron_controlplane_core::constraints::rules::{self, RuleSet};
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::scheduler::drain::{self, DrainAction};
-use novacron_controlplane_core::scheduler::rules::{self, RuleSet};
 use novacron_controlplane_core::scheduler::{self, failover};
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::Connectivity;
@@ -121,10 +122,10 @@ fn rules_ignore_other_projects() {
     let mut other = lab.state.vm(vm(1)).unwrap().clone();
     (other.meta.id, other.status.host) = (vm(2), None);
     let shared = lab.state.host(host(1)).unwrap();
-    let reasons = scheduler::reasons_against(&lab.state, &other, shared);
+    let reasons = constraints::reasons_against(&lab.state, &other, shared);
     assert_eq!(reasons[0].to_string(), "anti-affinity app=db by host: VM v1 is on this host");
     other.meta.project = name("shop");
-    assert!(scheduler::reasons_against(&lab.state, &other, shared).is_empty());
+    assert!(constraints::reasons_against(&lab.state, &other, shared).is_empty());
 }
 
 #[test]

@@ -7,14 +7,14 @@ use std::{fmt, fs};
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use novacron_controlplane_core::constraints::dedicated;
+use novacron_controlplane_core::constraints::rules::violations;
 use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::federation::recovery::PlanMember;
 use novacron_controlplane_core::resources::federation::reservation::ReservationSpec;
 use novacron_controlplane_core::resources::pool::StoragePool;
-use novacron_controlplane_core::scheduler::dedicated;
-use novacron_controlplane_core::scheduler::rules::violations;
 use novacron_protocol::Name;
 use novacron_protocol::api::cluster::upgrade::UpgradeNodeState;
 use novacron_protocol::api::metrics::alert::{AlertSeverity, ReceiverSpec};

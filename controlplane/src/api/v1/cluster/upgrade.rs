@@ -1,7 +1,8 @@
 //! Handlers for `/upgrade`: rolling upgrades and reboots.
 
 use novacron_controlplane_core::command::{ClusterCommand, MemberRelease, UpgradeCommand};
-use novacron_controlplane_core::controllers::upgrade;
+use novacron_controlplane_core::constraints::upgrade;
+use novacron_controlplane_core::controllers::upgrade::common_version;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
 use novacron_protocol::api::ProblemCode;
@@ -86,7 +87,7 @@ pub(crate) async fn rollback(ctx: RequestContext) -> ApiResult {
     responses((status = 200, description = "The upgrade", body = UpgradeView)))]
 pub(crate) async fn finalize(ctx: RequestContext) -> ApiResult {
     let (read, own) = (ctx.read_latest().await?, ctx.api.cluster.status().member);
-    let to = upgrade::common_version(&read.state, |member| match member == own {
+    let to = common_version(&read.state, |member| match member == own {
         true => Some(SUPPORTED.newest),
         false => ctx.api.peers.session(Peer::Member(member)).map(|session| session.version()),
     });

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::constraints::reserve;
 use novacron_controlplane_core::controllers::what_if::WhatIf;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::scheduling::usage::DAY_S;
-use novacron_controlplane_core::scheduler::{HostIndex, reserve};
+use novacron_controlplane_core::scheduler::HostIndex;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::HostCapacity;
 use novacron_protocol::identity::access::{AccessKind, Verb};

@@ -8,8 +8,9 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::vm::{DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::{ClusterId, Generation, HostId, Name, VmId};
 
-use crate::apply::transaction::Transaction;
+use crate::apply::transaction::{HostPurpose, Transaction};
 use crate::command::{NewVm, StartPolicy};
+use crate::constraints::{self, FilterReason, platform};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
 use crate::resources::federation::cluster_move::{
@@ -18,7 +19,6 @@ use crate::resources::federation::cluster_move::{
 use crate::resources::host::Host;
 use crate::resources::identity::access::added_host_powers;
 use crate::resources::vm::Vm;
-use crate::scheduler::{self, FilterReason, platform};
 use crate::state::State;
 use crate::store::DEFAULT_PROJECT;
 
@@ -187,9 +187,9 @@ impl Transaction<'_> {
         let excluded =
             self.hosts().filter(|host| host.cloud().is_some() || obstacle(host).is_some());
         let excluded = BTreeSet::from_iter(excluded.map(|host| host.meta.id));
-        scheduler::choose_except(self, vm, &excluded).ok_or_else(|| {
+        self.choose_host(self, vm, HostPurpose::Start { excluded: &excluded }).ok_or_else(|| {
             let describe = |host: &Host| {
-                let mut reasons = scheduler::reasons_against(self, vm, host);
+                let mut reasons = constraints::reasons_against(self, vm, host);
                 if reasons.is_empty() {
                     reasons.extend(obstacle(host));
                 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::migration::DesiredMove;
 use novacron_protocol::migration::MigrationTarget;
-use novacron_protocol::vm::{DiskOrigin, DiskRetention, StopMode, TargetState};
+use novacron_protocol::vm::{DiskRetention, StopMode, TargetState};
 use novacron_protocol::{ClusterId, HostId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -15,6 +15,7 @@ use crate::resources::event::EventKind;
 use crate::resources::federation::cluster_move::{ClusterMove, FinishedMove, MoveEnd, MovePhase};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 
 impl Transaction<'_> {
     pub(super) fn start_move(
@@ -37,7 +38,7 @@ impl Transaction<'_> {
         if let Some(cause) = mappings.error().or_else(|| mappings.unused(&vm.spec)) {
             return Err(Rejection::invalid("mappings", refusal(cause)));
         }
-        self.check_migratable(vm)?;
+        self.check_migratable(vm, VmRequest::MigrateToPeer)?;
         if let Some(cause) = self.move_blocker(vm) {
             return Err(conflict!("{}", refusal(cause)));
         }
@@ -56,7 +57,6 @@ impl Transaction<'_> {
     /// Returns why `vm` cannot leave this cluster, although it could migrate within it.
     fn move_blocker(&self, vm: &Vm) -> Option<String> {
         let (id, status) = (vm.meta.id, &vm.status);
-        let mut backups = status.host.into_iter().flat_map(|host| self.backup_jobs_on(host));
         let blockers = [
             (status.group.is_some(), "it belongs to an instance group"),
             (!vm.spec.dedicated.is_empty(), "it has dedicated resources; remove them first"),
@@ -65,12 +65,9 @@ impl Transaction<'_> {
                 self.former_plan_of(vm).is_some(),
                 "a peer has not confirmed that it left a recovery plan",
             ),
-            (status.preemption.is_some(), "it has been preempted"),
-            (status.origin != DiskOrigin::Image, "its disks are still being copied"),
             (!status.detached.is_empty(), "its guest has not released a detached disk"),
             // The destination can validate only the spec, so the guest must match it.
             (vm.needs_restart(), "it has changes that need a restart; restart it first"),
-            (backups.any(|backup| backup.spec.origin.vm == id), "it is being backed up"),
         ];
         let blocker = blockers.into_iter().find(|(applies, _)| *applies);
         blocker.map(|(_, cause)| cause.to_owned()).or_else(|| self.unmovable_disk(vm))
@@ -126,6 +123,13 @@ impl Transaction<'_> {
         let Some(moving) = self.vm(id).and_then(|vm| vm.status.cluster_move.clone()) else {
             return;
         };
+        if self.open_operation_of(id).is_some_and(|open| open.spec.kind == OperationKind::StopVm) {
+            let reason = format!(
+                "the VM had already left for cluster {}; stop it there",
+                moving.cluster_name
+            );
+            self.end_operation_on(OperationSubject::Vm(id), OperationStatus::Failed { reason });
+        }
         self.emit_move(id, EventKind::VmMigrated, "migrated to");
         let desired = DesiredMove { id: moving.id, cluster: moving.cluster };
         self.remove_copy(id, retention, Some(desired));

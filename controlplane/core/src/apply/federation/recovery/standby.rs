@@ -13,9 +13,10 @@ use novacron_protocol::{ByteCount, Name, ObjectId, OperationId, VmId};
 
 use super::owner::unfit_reason;
 use super::startup_of;
-use crate::apply::transaction::Transaction;
+use crate::apply::transaction::{HostPurpose, Transaction};
 use crate::apply::vm::check_feasible;
 use crate::command::{NewVm, StartPolicy};
+use crate::constraints;
 use crate::outcome::Rejection;
 use crate::resources::actor::Actor;
 use crate::resources::backup::restore::boot_test_spec;
@@ -23,8 +24,8 @@ use crate::resources::event::EventKind;
 use crate::resources::federation::recovery::{PlanMember, PlanProgress, RecoveryPlan, StartStep};
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::replica::{Replica, format_minute};
-use crate::scheduler;
 use crate::state::State;
 
 impl Transaction<'_> {
@@ -131,14 +132,15 @@ impl Transaction<'_> {
             Some(known) if known.has_room_for(&vm) => return Ok(known.clone()),
             Some(known) => {
                 let host = self.require_host(known.host)?;
-                check_feasible(&vm, host, &scheduler::reasons_against_replica(self, &vm, host))?;
+                check_feasible(&vm, host, &constraints::reasons_against_replica(self, &vm, host))?;
                 Some(host)
             }
-            None => scheduler::choose_replica(&self.with_others_placed(plan, vm.meta.id), &vm)
+            None => self
+                .choose_host(&self.with_others_placed(plan, vm.meta.id), &vm, HostPurpose::Replica)
                 .and_then(|host| self.host(host)),
         };
         let Some((host, address)) = host.and_then(|it| Some((it.meta.id, it.address()?))) else {
-            let reasons = scheduler::why_no_replica(self, &vm);
+            let reasons = constraints::why_no_replica(self, &vm);
             return Err(conflict!("no host can store its replica: {reasons}"));
         };
         Ok(Replica {
@@ -373,7 +375,7 @@ impl Transaction<'_> {
         let vms: Vec<&Vm> = vms.filter(|vm| vm.status.target != TargetState::Absent).collect();
         for vm in &vms {
             vm.check_deletable()?;
-            self.check_not_cloned(vm)?;
+            self.admit(vm, VmRequest::Delete)?;
             self.check_plan_allows(vm, None)?;
         }
         for vm in vms.iter().map(|vm| vm.meta.id).collect::<Vec<_>>() {

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::constraints::rules::{RuleViolation, violations_of};
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
-use novacron_controlplane_core::scheduler::rules::{RuleViolation, violations_of};
 use novacron_protocol::Name;
 use novacron_protocol::api::cluster::overview::{OverviewProblem, ProblemSubject};
 use novacron_protocol::api::metrics::alert::AlertSeverity::{self, Critical, Info, Warning};

@@ -47,7 +47,7 @@ impl State {
 }
 
 /// Updates the reservation of a VM that a plan has moved in its scratch copy of the state.
-pub(super) fn assume_moved(plan: &mut State, id: VmId, to: HostId, can_restart: RestartCheck) {
+pub(crate) fn assume_moved(plan: &mut State, id: VmId, to: HostId, can_restart: RestartCheck) {
     let vm = plan.vm(id).filter(|vm| plan.needs_standby(vm));
     if let Some(found) = vm.and_then(|vm| StandbySearch::new(plan, vm, to, can_restart).find()) {
         plan.failover_reserve.set(id, found);

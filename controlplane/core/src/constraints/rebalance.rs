@@ -4,11 +4,12 @@
 use novacron_protocol::scheduling::rebalance::{PlannedMove, RebalanceMode};
 use novacron_protocol::{Millis, Timestamp};
 
+use crate::constraints::filter::reasons_against_move;
 use crate::resources::host::Host;
 use crate::resources::scheduling::rebalance::ActivePlan;
 use crate::resources::vm::Vm;
+use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::migration::MigrationReadiness;
-use crate::scheduler::filter::reasons_against_move;
 use crate::state::State;
 
 /// The age at which an automatic plan starts no more moves, because the loads have changed.
@@ -83,15 +84,13 @@ pub(crate) fn obstacle(
 }
 
 /// Whether the rebalancer may move `vm` at `at`, given a suitable destination.
-pub(super) fn is_movable(state: &State, vm: &Vm, at: Timestamp) -> bool {
+pub(crate) fn is_movable(state: &State, vm: &Vm, at: Timestamp) -> bool {
     let cooldown = state.rebalancer.settings.cooldown;
     vm.spec.placement.rebalance
         && vm.spec.dedicated.is_empty()
-        && vm.status.preemption.is_none()
-        && vm.status.migration.is_none()
         && vm.status.migrated_at.is_none_or(|last| at >= last + cooldown)
         && state.host_of(vm).is_some_and(Host::is_schedulable)
-        && state.open_operation_of(vm.meta.id).is_none()
+        && state.refusal(vm, VmRequest::Rebalance).is_none()
         && matches!(
             vm.readiness(&state.observed(vm)),
             MigrationReadiness::Running | MigrationReadiness::Off

@@ -3,7 +3,6 @@
 //! No VM can leave a host on its own if a hard rule ties it to another VM there. Such VMs therefore
 //! fail over in one command, to one host, or not at all.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::HostId;
@@ -11,7 +10,7 @@ use novacron_protocol::scheduling::rules::{FailureDomain, RuleKind};
 
 use super::filter::reasons_against;
 use super::rules::related;
-use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::host::Host;
 use crate::resources::vm::Vm;
 use crate::state::State;
 
@@ -43,21 +42,6 @@ fn requires_host_of(vm: &Vm, other: &Vm) -> bool {
             && rule.is_hard()
             && rule.selects(&other.meta.labels)
     })
-}
-
-/// Chooses the host with the most free memory that can take all `vms` and is not `excluded`.
-pub(crate) fn choose(state: &State, vms: &[Vm], excluded: &BTreeSet<HostId>) -> Option<HostId> {
-    let wanted = vms.iter().fold(ResourceUsage::default(), |sum, vm| sum.plus(&vm.usage()));
-    let free = |host: &Host| host.capacity().memory.saturating_sub(host.status.allocated.memory);
-    let free_cpus = |it: &Host| it.capacity().cpus.0.saturating_sub(it.status.allocated.cpus.0);
-    let mut hosts: Vec<_> = state
-        .hosts()
-        .filter(|host| free_cpus(host) >= wanted.cpus.0)
-        .filter(|host| free(host) >= wanted.memory && !excluded.contains(&host.meta.id))
-        .map(|host| (Reverse(free(host)), host.meta.id))
-        .collect();
-    hosts.sort_unstable();
-    first_fit(state, vms, hosts.into_iter().map(|(_, id)| id))
 }
 
 /// Returns the first of `hosts` that can take all `vms` once they have left their own host.

@@ -1,0 +1,185 @@
+//! Derives the activities of a VM, and looks its requests up in the admission table.
+
+use novacron_protocol::HostId;
+use novacron_protocol::vm::{DiskOrigin, TargetState};
+use strum::IntoEnumIterator as _;
+
+use super::State;
+use crate::resources::federation::cluster_move::MovePhase;
+use crate::resources::operation::OperationKind;
+use crate::resources::vm::admission::{Admission, VmActivity, VmRequest, admit};
+use crate::resources::vm::migration::{MigrationReadiness, Phase};
+use crate::resources::vm::{Vm, VmKey, action};
+
+impl State {
+    /// Lists the activities of `vm`.
+    pub fn activities(&self, vm: &Vm) -> Vec<VmActivity> {
+        VmActivity::iter()
+            .filter(|activity| self.describe_activity(vm, *activity).is_some())
+            .collect()
+    }
+
+    /// Lists the actions that the power state and the `activities` of `vm` allow. One may still fail
+    /// for another reason, such as a permission or a lack of capacity.
+    pub fn allowed_actions(&self, vm: &Vm, activities: &[VmActivity]) -> Vec<VmRequest> {
+        let observed = self.observed(vm);
+        let status = vm.display_status(&observed);
+        let is_allowed = |&request: &VmRequest| {
+            let admits =
+                |request| activities.iter().all(|busy| admit(*busy, request) != Admission::Refuse);
+            let is_ready = match request {
+                VmRequest::Migrate | VmRequest::MigrateToPeer => {
+                    matches!(
+                        vm.readiness(&observed),
+                        MigrationReadiness::Running | MigrationReadiness::Off
+                    )
+                }
+                VmRequest::Repin | VmRequest::BackUp | VmRequest::Restore => {
+                    vm.status.host.is_some()
+                }
+                VmRequest::Start => !vm.is_released() || admits(VmRequest::EndPreemption),
+                _ => true,
+            };
+            is_ready
+                && admits(request)
+                && action::rejection(request, vm.status.target, status).is_none()
+        };
+        VmRequest::iter().filter(|request| request.is_action()).filter(is_allowed).collect()
+    }
+
+    /// Returns why the activities of `vm` refuse `request`, as a phrase that follows "it".
+    pub(crate) fn refusal(&self, vm: &Vm, request: VmRequest) -> Option<String> {
+        self.admission(vm, |activity| admit(activity, request)).err()
+    }
+
+    /// Combines the answers of the activities of `vm`. A refusal is an error with its reason.
+    pub(crate) fn admission(
+        &self,
+        vm: &Vm,
+        answer: impl Fn(VmActivity) -> Admission,
+    ) -> Result<Admission, String> {
+        let mut combined = Admission::Allow;
+        // Planners ask about every VM, so look only for the activities that matter.
+        for activity in VmActivity::iter().filter(|activity| answer(*activity) != Admission::Allow)
+        {
+            match (self.describe_activity(vm, activity), answer(activity)) {
+                (None, _) => {}
+                (Some(reason), Admission::Refuse) => return Err(reason),
+                (Some(_), answer) => combined = combined.max(answer),
+            }
+        }
+        Ok(combined)
+    }
+
+    /// Whether `vm` is assigned to `host`, and may leave it in a failover.
+    pub(crate) fn may_fail_over(&self, host: HostId, vm: &Vm) -> bool {
+        vm.status.host == Some(host) && self.refusal(vm, VmRequest::FailOver).is_none()
+    }
+
+    /// Describes `activity` and how it ends, as a phrase that follows "it". `None` if `vm` does not
+    /// have that activity.
+    pub(crate) fn describe_activity(&self, vm: &Vm, activity: VmActivity) -> Option<String> {
+        use VmActivity as A;
+        let when = |applies: bool, phrase: &str| applies.then(|| phrase.to_owned());
+        let clone = |is_deleted: bool| {
+            self.resources.vms.with_key(&VmKey::CloneOf(vm.meta.id)).find(|clone| {
+                clone.status.host.is_some_and(|host| vm.status.host == Some(host))
+                    && (clone.status.target == TargetState::Absent) == is_deleted
+            })
+        };
+        match activity {
+            A::OfferedToPeer
+            | A::MigratingToPeer
+            | A::ChangingCluster
+            | A::Migrating
+            | A::MovingDisks
+            | A::EndingMigration
+            | A::AwaitingCleanup => {
+                let (found, phrase) = self.transfer_of(vm)?;
+                (found == activity).then_some(phrase)
+            }
+            A::Restoring | A::RestoringLive => when(
+                vm.status.restore.is_some()
+                    && vm.depends_on_backup() == (activity == A::RestoringLive),
+                "is being restored from a backup; wait for the end",
+            ),
+            A::ReceivingDisks => when(
+                matches!(vm.status.origin, DiskOrigin::Vm(_) | DiskOrigin::Replica),
+                "is still receiving its disks",
+            ),
+            A::BeingCloned => Some(format!(
+                "is being cloned; wait for clone {} to finish, or delete the clone",
+                clone(false)?.meta.name
+            )),
+            A::CancellingClone => {
+                Some(format!("is being cloned until {} is deleted", clone(true)?))
+            }
+            A::BeingBackedUp => self.describe_backup(vm),
+            A::BeingPreempted => when(vm.preemptor().is_some(), "is being preempted"),
+            A::Preempted => when(vm.is_released(), "was preempted; start it first"),
+            A::Busy => {
+                let kind = self.open_operation_of(vm.meta.id)?.spec.kind;
+                Some(format!("is busy: {kind} is in progress; cancel it or wait"))
+            }
+        }
+    }
+
+    fn describe_backup(&self, vm: &Vm) -> Option<String> {
+        if let Some(schedule) = self.requested_backup_of(vm.meta.id) {
+            return Some(format!(
+                "is busy: the requested run of {schedule} is still backing it up; wait for it"
+            ));
+        }
+        let backup = self.backups_of(vm.meta.id).find(|backup| backup.status.job.is_some())?;
+        Some(format!(
+            "is being backed up: {backup} is still running; wait for it or cancel its operation"
+        ))
+    }
+
+    /// Classifies and describes the migration or disk move of `vm`. These exclude each other.
+    fn transfer_of(&self, vm: &Vm) -> Option<(VmActivity, String)> {
+        use VmActivity as A;
+        if let Some(moving) = &vm.status.cluster_move {
+            let activity = match moving.phase {
+                MovePhase::Preparing(_) => A::OfferedToPeer,
+                MovePhase::Transferring(_) | MovePhase::Cancelling(_) => A::MigratingToPeer,
+                MovePhase::HandedOver { .. }
+                | MovePhase::Receiving { .. }
+                | MovePhase::Received => A::ChangingCluster,
+            };
+            let hint = match vm.can_cancel_move() {
+                true => "cancel the operation or wait",
+                false => "wait, or see `novacron vm resolve-migration --help`",
+            };
+            return Some((activity, format!("is {}; {hint}", moving.describe())));
+        }
+        if let Some(queue) = &vm.status.disk_move {
+            let activity = match self.open_operation_of(vm.meta.id).map(|open| open.spec.kind) {
+                Some(OperationKind::MoveDisks) => A::MovingDisks,
+                _ => A::EndingMigration,
+            };
+            return Some((activity, format!("is moving {}", queue.describe())));
+        }
+        let migration = vm.status.migration.as_ref()?;
+        let other = self.host_name(Some(migration.peer));
+        Some(match migration.phase {
+            Phase::Transferring => (A::Migrating, "is migrating".to_owned()),
+            Phase::Cancelling | Phase::Switchover => {
+                (A::EndingMigration, "is migrating".to_owned())
+            }
+            Phase::Cleanup if self.is_connected(migration.peer) => (
+                A::EndingMigration,
+                format!(
+                    "is busy: host {other} is still removing its old copy; retry in a few seconds"
+                ),
+            ),
+            Phase::Cleanup => (
+                A::AwaitingCleanup,
+                format!(
+                    "has an old copy on host {other}, which is unreachable; reconnect the host or \
+                     remove it with --lost"
+                ),
+            ),
+        })
+    }
+}
