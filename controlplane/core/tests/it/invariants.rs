@@ -1,6 +1,8 @@
 //! Property tests that apply random command sequences to the cluster state and check its invariants
 //! after each command.
 
+mod operations;
+
 use std::collections::BTreeMap;
 
 use novacron_controlplane_core::command::{HostCommand, OperationCommand, VmAction, VmCommand};
@@ -182,8 +184,9 @@ fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
         assert!(set.vms.iter().all(|vm| vm.revision <= set.generation));
         assert!(set.vms.is_sorted_by_key(|vm| vm.id));
         assert!(set.replicas.is_sorted_by(|a, b| a.vm < b.vm));
-        // Pools have a budget of their own.
-        let set = DesiredSet { pools: Vec::new(), ..set };
+        // Pools, backups and repositories have budgets of their own.
+        let set =
+            DesiredSet { pools: Vec::new(), backups: Vec::new(), repositories: Vec::new(), ..set };
         let set = codec::encode(&SignedDesiredSet::unsigned(&set)).unwrap().len() as u64;
         // Check that the encoded desired state fits in its size estimate, `desired_set_bytes`. The
         // estimate omits VMs that failed over from this host and still need cleanup, so skip hosts
@@ -290,7 +293,7 @@ fn check_random_histories(cases: u32) {
         }
         let restored = State::from_snapshot(&lab.state.to_snapshot().unwrap()).unwrap();
         prop_assert_eq!(&restored, &lab.state, "a snapshot round trip preserves the state and its indexes");
-        prop_assert_eq!(restored.digest(), lab.state.digest());
+        prop_assert_eq!(restored.to_snapshot(), lab.state.to_snapshot());
     });
 }
 
