@@ -173,6 +173,12 @@ pub struct VmView {
     pub restart_reason: Option<String>,
     /// The operation in progress on the VM, if any.
     pub operation: Option<OperationRef>,
+    /// The activities of the VM, such as `migrating` or `being-cloned`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub activities: Vec<String>,
+    /// The actions that the VM's state and activities allow now, such as `stop` or `migrate`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_actions: Vec<String>,
     /// The migration in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationView>,

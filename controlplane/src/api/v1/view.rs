@@ -47,6 +47,8 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
             addresses.push(*address);
         }
     }
+    let activities = state.activities(vm);
+    let allowed_actions = state.allowed_actions(vm, &activities);
     VmView {
         meta: meta(&vm.meta),
         spec: vm.spec.redacted(),
@@ -63,6 +65,8 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         observed: observed_view(observed),
         operation: operation
             .map(|open| OperationRef { id: open.meta.id, kind: open.spec.kind.to_string() }),
+        activities: activities.iter().map(ToString::to_string).collect(),
+        allowed_actions: allowed_actions.iter().map(ToString::to_string).collect(),
         migration: migration(state, vm),
         cluster_migration: state.cluster_migration_view(vm),
         replica: replica(state, vm),

@@ -24,3 +24,9 @@ export const isActive = (vm: Vm) => ["running", "paused", "stopping"].includes(v
 export function showWarnings({ warnings = [] }: { warnings?: string[] }) {
   for (const warning of warnings) toast(warning, "warn");
 }
+
+/** What the VM is doing, such as "migrating", if the API does not allow `action` now. */
+export function obstacle(vm: Vm, action: string) {
+  if (vm.allowed_actions?.includes(action)) return undefined;
+  return vm.activities?.[0]?.replaceAll("-", " ") ?? vm.state;
+}

@@ -1,8 +1,7 @@
 // The actions that apply to several VMs at once.
 
 import { api, type Permission, type Schema, unwrap } from "~/api";
-
-type Vm = Schema<"VmView">;
+import { obstacle, type Vm } from "~/pages/vm/vm";
 
 /** What the user enters in the confirmation dialog. */
 export interface BulkOptions {
@@ -24,12 +23,9 @@ export interface BulkAction {
 }
 
 const params = (vm: Vm) => ({ path: { vm: vm.id }, query: { project: vm.project } });
-const onlyIf =
-  (...states: Vm["state"][]) =>
-  (vm: Vm) =>
-    states.includes(vm.state) ? undefined : vm.state;
-const unlessStopped = (vm: Vm) =>
-  vm.state === "stopped" && vm.target === "stopped" ? vm.state : undefined;
+/** Skips a VM that refuses `action`, or that is in its resulting state already. */
+const unless = (action: string, result?: "running" | "stopped" | "paused") => (vm: Vm) =>
+  vm.state === result && vm.target === result ? result : obstacle(vm, action);
 const post = (action: "start" | "pause" | "resume") => (vm: Vm) =>
   unwrap(api.POST(`/api/v1/vms/{vm}/${action}`, { params: params(vm) }));
 const shutDown = (action: "stop" | "restart", mode: Schema<"StopChoice">) => (vm: Vm) =>
@@ -50,41 +46,42 @@ export const BULK_ACTIONS: BulkAction[] = [
     label: "Start",
     verb: "write",
     description: "Each VM boots on its host.",
-    skipReason: onlyIf("stopped", "failed"),
+    skipReason: unless("start", "running"),
     send: post("start"),
   },
   {
     label: "Stop",
     verb: "write",
     description: "Each guest is asked to shut down, and is forced off after its stop timeout.",
-    skipReason: unlessStopped,
+    skipReason: unless("stop", "stopped"),
     send: shutDown("stop", "graceful"),
   },
   {
     label: "Restart",
     verb: "write",
     description: "All guests shut down at the same time and boot again.",
-    skipReason: onlyIf("running"),
+    skipReason: unless("restart"),
     send: shutDown("restart", "graceful"),
   },
   {
     label: "Pause",
     verb: "write",
     description: "The guests stop running but keep their memory.",
-    skipReason: onlyIf("running"),
+    skipReason: unless("pause", "paused"),
     send: post("pause"),
   },
   {
     label: "Resume",
     verb: "write",
     description: "The guests continue where they were paused.",
-    skipReason: onlyIf("paused"),
+    skipReason: unless("resume"),
     send: post("resume"),
   },
   {
     label: "Label",
     verb: "write",
     description: "Labels that you do not name stay as they are.",
+    skipReason: unless("edit"),
     send: changeLabels,
   },
   {
@@ -92,7 +89,7 @@ export const BULK_ACTIONS: BulkAction[] = [
     verb: "write",
     danger: true,
     description: "The guests lose all data that they have not written to disk.",
-    skipReason: unlessStopped,
+    skipReason: unless("force-stop", "stopped"),
     send: shutDown("stop", "force"),
   },
   {
@@ -101,7 +98,8 @@ export const BULK_ACTIONS: BulkAction[] = [
     danger: true,
     description:
       "The VMs are deleted with their snapshots and, unless you keep them, their disks. This cannot be undone.",
-    skipReason: (vm) => (vm.spec.delete_protection ? "protected from deletion" : undefined),
+    skipReason: (vm) =>
+      vm.spec.delete_protection ? "protected from deletion" : obstacle(vm, "delete"),
     send: (vm, { keepDisks }) =>
       unwrap(
         api.DELETE("/api/v1/vms/{vm}", {

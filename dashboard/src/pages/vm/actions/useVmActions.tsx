@@ -22,7 +22,7 @@ import { paths } from "~/lib/paths";
 import { PeerMigrationDialog } from "~/pages/federation/transfers";
 import type { MenuItem } from "~/ui";
 import { MigrateDialog } from "../migration/MigrateDialog";
-import { isActive, showWarnings, type Vm, type VmDialogProps, vmParams } from "../vm";
+import { isActive, obstacle, showWarnings, type Vm, type VmDialogProps, vmParams } from "../vm";
 import { CloneDialog, DeleteDialog, ExportDialog, RenameDialog, RepinDialog } from "./dialogs";
 import { ResetDialog, RestartDialog, StopDialog } from "./power";
 
@@ -45,37 +45,79 @@ export function useVmActions() {
     const startable = vm.target === "stopped" || vm.state === "stopped" || vm.state === "failed";
     const stoppable = vm.target !== "stopped" || isActive(vm);
     const unplaced = !vm.host && "The VM has no host yet";
-    const migrating = (vm.migration || vm.cluster_migration) && "The VM is already migrating";
+    const refusal = (action: string) => {
+      const cause = obstacle(vm, action);
+      return cause && `Not possible while the VM is ${cause}`;
+    };
     const connect = ["connect", "vms", vm.project] as const;
     const actions: (VmAction | false)[] = [
-      startable && { label: "Start", icon: Play, prominent: true, onSelect: send("start") },
+      startable && {
+        label: "Start",
+        icon: Play,
+        prominent: true,
+        onSelect: send("start"),
+        disabledReason: refusal("start"),
+      },
       vm.state === "paused" && {
         label: "Resume",
         icon: Play,
         prominent: true,
         onSelect: send("resume"),
+        disabledReason: refusal("resume"),
       },
-      stoppable && { label: "Stop", icon: CircleStop, prominent: true, onSelect: ask(StopDialog) },
-      running && { label: "Restart", icon: RotateCw, onSelect: ask(RestartDialog) },
-      running && { label: "Pause", icon: Pause, onSelect: send("pause") },
-      running && { label: "Reset", icon: Zap, onSelect: ask(ResetDialog) },
+      stoppable && {
+        label: "Stop",
+        icon: CircleStop,
+        prominent: true,
+        onSelect: ask(StopDialog),
+        disabledReason: refusal("force-stop"),
+      },
+      running && {
+        label: "Restart",
+        icon: RotateCw,
+        onSelect: ask(RestartDialog),
+        disabledReason: refusal("restart"),
+      },
+      running && {
+        label: "Pause",
+        icon: Pause,
+        onSelect: send("pause"),
+        disabledReason: refusal("pause"),
+      },
+      running && {
+        label: "Reset",
+        icon: Zap,
+        onSelect: ask(ResetDialog),
+        disabledReason: refusal("reset"),
+      },
       { label: "Open console", icon: Terminal, to: paths.vm(vm, "console"), needs: connect },
       {
         label: "Migrate",
         icon: ArrowRightLeft,
         prominent: true,
         onSelect: ask(MigrateDialog),
-        disabledReason: migrating || unplaced,
+        disabledReason: refusal("migrate"),
       },
       {
         label: "Move to a peer",
         icon: Globe,
         onSelect: ask(PeerMigrationDialog),
-        disabledReason: migrating || unplaced,
+        disabledReason: refusal("migrate-to-peer"),
       },
-      { label: "Edit", icon: Pencil, prominent: true, to: paths.vmEdit(vm) },
-      { label: "Rename", icon: TextCursorInput, onSelect: ask(RenameDialog) },
-      { label: "Clone", icon: Copy, onSelect: ask(CloneDialog), disabledReason: unplaced },
+      {
+        label: "Edit",
+        icon: Pencil,
+        prominent: true,
+        to: paths.vmEdit(vm),
+        disabledReason: refusal("edit"),
+      },
+      {
+        label: "Rename",
+        icon: TextCursorInput,
+        onSelect: ask(RenameDialog),
+        disabledReason: refusal("rename"),
+      },
+      { label: "Clone", icon: Copy, onSelect: ask(CloneDialog), disabledReason: refusal("clone") },
       {
         label: "Export disks",
         icon: Download,
@@ -87,7 +129,7 @@ export function useVmActions() {
         label: "Update CPU and machine type",
         icon: Cpu,
         onSelect: ask(RepinDialog),
-        disabledReason: unplaced,
+        disabledReason: refusal("repin"),
       },
       {
         label: "Delete",
@@ -95,7 +137,9 @@ export function useVmActions() {
         danger: true,
         onSelect: ask(DeleteDialog),
         needs: ["delete", "vms", vm.project],
-        disabledReason: vm.spec.delete_protection && "Edit the VM to turn off delete protection",
+        disabledReason: vm.spec.delete_protection
+          ? "Edit the VM to turn off delete protection"
+          : refusal("delete"),
       },
     ];
     return actions
