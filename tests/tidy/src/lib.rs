@@ -5,7 +5,6 @@
 
 pub mod markdown;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// A place in the source tree that breaks one of the project's coding rules.
@@ -156,26 +155,32 @@ pub fn shape(path: &str, text: &str) -> Vec<Violation> {
     found
 }
 
-/// Finds folders with too many entries, given the paths of all files. Hidden entries do not count,
-/// and the numbered decision records are exempt.
-pub fn crowded_folders<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<Violation> {
-    let mut folders: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for mut path in paths {
-        while path != "." {
-            let (folder, name) = path.rsplit_once('/').unwrap_or((".", path));
-            if !name.starts_with('.') {
-                folders.entry(folder).or_default().insert(name);
-            }
-            path = folder;
-        }
-    }
-    folders.remove("docs/decisions");
-    folders.retain(|_, entries| entries.len() > FOLDER_ENTRIES_MAX);
-    let violation = |(folder, entries): (&str, BTreeSet<&str>)| {
-        let rule = format!("{} entries; the limit is {FOLDER_ENTRIES_MAX}", entries.len());
-        Violation { path: folder.to_owned(), line: 0, rule }
+/// Finds imports from a higher layer in the crate whose sources are in `root`.
+///
+/// `layers` lists all its top-level modules, lowest first. Each import must name one of them, so
+/// that a re-export from the crate's root cannot hide a dependency.
+pub fn upward_imports(root: &str, layers: &[&str], path: &str, text: &str) -> Vec<Violation> {
+    let Some(inner) = path.strip_prefix(root).filter(|inner| *inner != "lib.rs") else {
+        return Vec::new();
     };
-    folders.into_iter().map(violation).collect()
+    let rank = |text: &str| {
+        let module = text.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+        layers.iter().position(|layer| Some(*layer) == module)
+    };
+    let violation = |line, rule| Violation { path: path.to_owned(), line, rule };
+    let Some(own) = rank(inner) else {
+        return vec![violation(0, "the module is in no layer".to_owned())];
+    };
+    let code = code_of(text);
+    let is_upward = |(_, line): &(usize, &str)| {
+        line.split("crate::").skip(1).any(|import| rank(import).is_none_or(|rank| rank > own))
+    };
+    let rule = || format!("`{}` may import only {:?}", layers[own], &layers[..own]);
+    (1..)
+        .zip(without_tests(&code).lines())
+        .filter(is_upward)
+        .map(|(line, _)| violation(line, rule()))
+        .collect()
 }
 
 /// Finds private keys committed to the tree.
@@ -312,8 +317,6 @@ fn char_len(text: &str) -> usize {
     }
 }
 
-/// Limit on the number of files and subfolders in one folder.
-const FOLDER_ENTRIES_MAX: usize = 20;
 /// Maximum number of lines in a source file, excluding tests.
 const FILE_LINES_MAX: usize = 1_200;
 
@@ -395,11 +398,15 @@ mod tests {
     }
 
     #[test]
-    fn folder_limit_counts_each_subfolder_once() {
-        let paths: Vec<String> = (0..40).map(|n| format!("src/{}/{n}.rs", n / 2)).collect();
-        let paths = paths.iter().map(String::as_str);
-        assert_eq!(crowded_folders(paths.clone()), []);
-        assert_eq!(crowded_folders(paths.chain(["src/lib.rs"]))[0].path, "src");
+    fn imports_from_higher_layers_and_through_the_root_are_found() {
+        let text = "use crate::low::A;\nuse crate::high::B;\nuse crate::B;\n// crate::high\n";
+        let lines = |path| {
+            let found = upward_imports("src/", &["low", "high"], path, text);
+            Vec::from_iter(found.iter().map(|violation| violation.line))
+        };
+        assert_eq!(lines("src/low/part.rs"), [2, 3]);
+        assert_eq!(lines("src/high.rs"), [3]);
+        assert_eq!(lines("src/new.rs"), [0]);
     }
 
     #[test]

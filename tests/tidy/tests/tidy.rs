@@ -64,9 +64,13 @@ fn files_have_module_docs_and_bounded_length() {
 }
 
 #[test]
-fn folders_have_a_bounded_number_of_entries() {
-    let files = files(workspace(), |path| !path.starts_with("findings/"));
-    assert_eq!(tidy::crowded_folders(files.iter().map(|(path, _)| path.as_str())), []);
+fn the_state_machine_imports_only_lower_layers() {
+    let layers = "rejection store resources outcome audit command state constraints apply \
+                  forecast scheduler controllers conversion";
+    let layers = Vec::from_iter(layers.split(' '));
+    check_product_sources(|path, text| {
+        tidy::upward_imports("controlplane/core/src/", &layers, path, text)
+    });
 }
 
 #[test]
