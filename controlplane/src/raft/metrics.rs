@@ -6,6 +6,8 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
+use super::digests::StateDigests;
+
 /// Upper bounds of the histogram buckets, in seconds.
 const BUCKETS_S: [f64; 14] =
     [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
@@ -27,6 +29,8 @@ pub struct RaftMetrics {
     pub leader_changes: Counter,
     /// Proposals and reads rejected because too many were pending.
     pub rejected: Counter,
+    /// For comparison with the other members.
+    pub digests: StateDigests,
     /// Time of the latest Raft snapshot, in seconds since the Raft driver started. The stored value
     /// is increased by 1, so that 0 can mean "no snapshot yet".
     snapshot_at: AtomicU64,

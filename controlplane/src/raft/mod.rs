@@ -9,6 +9,7 @@
 
 mod convert;
 mod deliveries;
+pub mod digests;
 mod driver;
 mod handle;
 mod membership;

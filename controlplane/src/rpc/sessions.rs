@@ -417,6 +417,9 @@ impl SessionServer {
             (CallRequest::Telemetry(request), _) => {
                 return Box::pin(self.handle_telemetry(session, call, request)).await;
             }
+            (CallRequest::StateDigests, Peer::Member(_)) => {
+                CallResponse::StateDigests(self.raft.metrics().digests.list())
+            }
             (CallRequest::AuditProgress, Peer::Member(_)) => {
                 CallResponse::AuditProgress { through: self.audit.stored() }
             }

@@ -1,6 +1,7 @@
 //! Tests of membership changes and recovery with real member processes.
 
 mod audit;
+mod divergence;
 mod fixture;
 mod formation;
 mod quota;

@@ -180,6 +180,8 @@ pub enum CallRequest {
     /// Asks a member to migrate a VM away from the calling host, which is shutting down. The response
     /// is `Done` once the migration has been accepted.
     Evacuate { vm: VmId },
+    /// Asks a member for the latest digests of its state. Only members may ask.
+    StateDigests,
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -267,6 +269,8 @@ pub enum CallResponse {
     Upgrade(Box<super::upgrade::NodeReport>),
     /// The response to [`CallRequest::Federation`].
     Federation(Box<crate::federation::wire::FederationResponse>),
+    /// Digests of a member's state after the given log entries, oldest first.
+    StateDigests(Vec<(LogIndex, Digest)>),
 }
 
 /// Result of a command that was forwarded to the leader.

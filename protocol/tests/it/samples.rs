@@ -539,6 +539,7 @@ samples!(request: CallRequest {
         delay: Millis(200),
         exempt: vec![([192, 0, 2, 1], 7412).into()],
     })),
+    "state-digests": CallRequest::StateDigests => CallRequest::StateDigests,
     "evacuate": CallRequest::Evacuate { vm: _ } => CallRequest::Evacuate { vm: vm() },
     "federation": CallRequest::Federation(_) => federation_request(FederationRequest::Ping),
     "audit-progress": CallRequest::AuditProgress => CallRequest::AuditProgress,
@@ -701,6 +702,7 @@ samples!(response: CallResponse {
         update: Ok(UpdateStatus { phase: UpdatePhase::Refused, reason: "unsigned".to_owned() }),
     })),
     "federation": CallResponse::Federation(_) => CallResponse::Federation(Box::new(FederationResponse::Done)),
+    "state-digests": CallResponse::StateDigests(_) => CallResponse::StateDigests(vec![(LogIndex(7), Digest([1; 32]))]),
     "audit-progress": CallResponse::AuditProgress { through: _ } => CallResponse::AuditProgress { through: 128 },
     "audit-block": CallResponse::AuditBlock(_) => CallResponse::AuditBlock(vec![1, 2, 3]),
     "backup-files": CallResponse::BackupFiles(_) =>

@@ -189,7 +189,9 @@ impl<O: Outbound> Driver<O> {
                 eraftpb::EntryType::EntryNormal => {
                     let envelope = Envelope::decode(&entry.data)
                         .map_err(|source| DriverError::Entry { index, source })?;
+                    let before = self.state.clock();
                     let applied = conversion::apply(&mut self.state, index, &envelope);
+                    self.metrics.digests.handle_applied(before, &self.state);
                     let took = self.waiters.applied(self.now, term, WriteResult { index, applied });
                     if let Some(took) = took {
                         self.metrics.commits.observe(took);

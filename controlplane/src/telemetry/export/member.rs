@@ -4,14 +4,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use novacron_controlplane_core::forecast::trend::cluster_usage;
 use novacron_protocol::api::metrics::alert::ReceiverSpec;
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::MetricKind::{Counter, Gauge};
 use novacron_protocol::wire::telemetry::{
     Batch, BatchBuilder, MISSING, Metric, SeriesKey, Tier, TimeSpan,
 };
-use novacron_protocol::{ClusterId, Timestamp};
+use novacron_protocol::{ClusterId, Name, Timestamp};
 
 use super::requests::RequestCounts;
 use super::sender::ReceiverStats;
@@ -19,6 +22,8 @@ use crate::telemetry::Telemetry;
 use crate::threads::run_blocking;
 
 const INTERVAL_MS: u64 = 10_000;
+/// Time for another member to send its digests.
+const DIGESTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Produces the `novacron_member_*` series.
 #[derive(Clone)]
@@ -39,13 +44,15 @@ impl MemberSampler {
             let now = self.telemetry.now();
             let wait_ms = INTERVAL_MS - now.0 % INTERVAL_MS;
             tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+            let diverged = self.compare_states().await;
             // A row covers the time since the newest stored row. Before this member has fetched
             // what it lacks, that would hide the rows that only the other owner has.
             if !self.telemetry.is_ready() {
                 continue;
             }
             let (this, source) = (self.clone(), Peer::Member(own));
-            let row = run_blocking(move || this.sample(source, Timestamp(now.0 + wait_ms))).await;
+            let through = Timestamp(now.0 + wait_ms);
+            let row = run_blocking(move || this.sample(source, through, &diverged)).await;
             if let Some(row) = row
                 && let Err(error) = self.telemetry.ingest(source, row).await
             {
@@ -54,8 +61,24 @@ impl MemberSampler {
         }
     }
 
+    /// Lists the members with which this one can compare its state, and whether theirs differs.
+    async fn compare_states(&self) -> Vec<(Name, bool)> {
+        let cluster = self.telemetry.cluster.clone();
+        run_blocking(move || cluster.raft_metrics().digests.update()).await;
+        let state = self.telemetry.cluster.state();
+        let comparisons = Vec::from_iter(state.members().map(|member| async move {
+            let session = self.telemetry.peers.session(Peer::Member(member.meta.id))?;
+            let request = CallRequest::StateDigests;
+            let call = session.call_within(TrafficClass::Command, &request, DIGESTS_TIMEOUT);
+            let Ok((CallResponse::StateDigests(theirs), _)) = call.await else { return None };
+            let own = &self.telemetry.cluster.raft_metrics().digests;
+            Some((member.meta.name.clone(), own.differ_from(&theirs)?))
+        }));
+        join_all(comparisons).await.into_iter().flatten().collect()
+    }
+
     /// Builds the row for time `through`. Returns `None` if the clock is behind the stored rows.
-    fn sample(&self, source: Peer, through: Timestamp) -> Option<Batch> {
+    fn sample(&self, source: Peer, through: Timestamp, diverged: &[(Name, bool)]) -> Option<Batch> {
         let mut row = BatchBuilder::default();
         let mut push = |name: &str, labels: &[(&str, &str)], value: u64| {
             let kind = if name.ends_with("_total") { Counter } else { Gauge };
@@ -86,6 +109,9 @@ impl MemberSampler {
         for peer in state.members().filter(|it| it.meta.id != self.telemetry.own()) {
             let is_up = self.telemetry.peers.session(Peer::Member(peer.meta.id)).is_some();
             push("peer_up", &[("peer", peer.meta.name.as_str())], u64::from(is_up));
+        }
+        for (peer, differs) in diverged {
+            push("state_diverged", &[("peer", peer.as_str())], u64::from(*differs));
         }
         for receiver in state.store::<ReceiverSpec>().iter() {
             let is_up = state.alert_outbox(receiver.meta.id).is_none_or(|it| it.error.is_none());

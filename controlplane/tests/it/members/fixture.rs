@@ -172,6 +172,10 @@ impl MemberFleet {
         self.members[&number].data.join("blobs").join(&name[..2]).join(name)
     }
 
+    pub(crate) fn raft_log(&self, number: u8) -> PathBuf {
+        self.members[&number].data.join("log")
+    }
+
     pub(crate) fn delete_audit_archive(&self, number: u8) {
         fs::remove_dir_all(self.members[&number].data.join("audit")).unwrap();
     }

@@ -113,7 +113,9 @@ fn member_rules() -> Vec<Row> {
     let (peer, receiver) = (down("member_peer_up", "peer"), down("member_receiver_up", "receiver"));
     // Members stop storing samples, including this one, with less than 1 GiB free.
     let disk = below(query("member_disk_avail_bytes", Last), f64::from(2_u32 << 30));
+    let diverged = above(over(query("member_state_diverged", Last), 1), None, 0.0);
     vec![
+        ("member-diverged", Critical, 0, "Two members hold different states", diverged),
         ("member-unreachable", Critical, 5, "No other member is connected to the member", peer),
         ("member-disk", Warning, 5, "The member is low on disk space", disk),
         ("receiver-failing", Warning, 15, "Cannot deliver alerts to the receiver", receiver),

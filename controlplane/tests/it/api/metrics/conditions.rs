@@ -97,6 +97,7 @@ impl RuleLab {
                 ("member_telemetry_errors_total", &[("reason", "clock")], pick(9.0, n)),
                 ("member_telemetry_errors_total", &[("reason", "evicted-blocks")], n),
                 ("member_peer_up", &[("peer", "m2")], pick(1.0, 0.0)),
+                ("member_state_diverged", &[("peer", "m2")], pick(0.0, 1.0)),
                 ("member_receiver_up", &[("receiver", "chat")], pick(1.0, 0.0)),
                 ("member_peer_cluster_up", &[("peer_cluster", "west")], pick(1.0, 0.0)),
                 ("member_recovery_plan_healthy", &[("plan", "default/shop")], pick(1.0, 0.0)),
