@@ -41,7 +41,7 @@ fn events_page_is_current() {
 fn admission_page_is_current() {
     let mut page = "# What a busy VM allows\n\n\
         <!-- Generated from `admit`. Update with `UPDATE_DOCS=1 make test FILTER=reference`. -->\n\n\
-        A VM's `activities` in the API say what it is busy with, and its `allowed_actions` what it accepts now.\n\
+        A VM's `activities` in the API list the work in progress, and its `allowed_actions` the requests that it accepts now.\n\
         Each activity answers a request in one of four ways. If a VM has several, the last of these applies:\n\n\
         - **allow:** the request proceeds, if the VM's power state allows it too.\n\
         - **cancel:** the request aborts the activity.\n\
