@@ -9,9 +9,8 @@ use std::time::Duration;
 use novacron_daemon::config::ConfigError;
 use novacron_protocol::host::{HostCapacity, PoolCapacity};
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
-use novacron_protocol::vm::LocalName;
 use novacron_protocol::vm::lease::HEARTBEAT_INTERVAL_MAX;
-use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
+use novacron_protocol::{ByteCount, Labels, LocalName, Name, VcpuCount};
 use novacron_transport::pba::BandwidthCaps;
 use serde::{Deserialize, Deserializer, de};
 

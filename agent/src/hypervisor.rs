@@ -26,25 +26,25 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
+pub use definition::DefinitionDigest;
+pub use domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
+pub use libvirt::Libvirt;
+use migrations::MigrationDriver;
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
 use novacron_protocol::host::{HostNetworks, HostPlatform, PoolCapacity};
 use novacron_protocol::scheduling::cloud::CloudOffer;
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
-use novacron_protocol::vm::{ConsoleKind, DesiredSet, GuestIdentity, LocalName, VmSnapshot};
-use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
+use novacron_protocol::vm::{ConsoleKind, GuestIdentity, VmSnapshot};
+use novacron_protocol::wire::desired::DesiredSet;
+use novacron_protocol::{ByteCount, Generation, LocalName, Name, VcpuCount, VmId};
 use serde::Deserialize;
+pub use simulated::Simulated;
 
 use crate::blocking::WorkerError;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
 use crate::disk::{DiskCopy, DiskLocation, StorageError};
-
-pub use definition::DefinitionDigest;
-pub use domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
-pub use libvirt::Libvirt;
-use migrations::MigrationDriver;
-pub use simulated::Simulated;
 
 /// A hypervisor on this host.
 ///

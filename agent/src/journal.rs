@@ -27,11 +27,10 @@ pub mod signature;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use bincode::{Decode, Encode};
 use novacron_agent_core::{JournalState, JournalUpdate};
@@ -39,7 +38,7 @@ use novacron_daemon::encryption;
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::encoding::record::{self, RecordError};
 use novacron_protocol::identity::secret::SymmetricKey;
-use novacron_protocol::vm::SignedDesiredSet;
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::{Digest, VmId};
 use uuid::Uuid;
 
@@ -415,7 +414,8 @@ mod tests {
     use novacron_agent_core::VmProgress;
     use novacron_protocol::migration::MigrationOutcome;
     use novacron_protocol::storage::replica::{DesiredReplica, ReplicationSide};
-    use novacron_protocol::vm::{DesiredSet, TargetState};
+    use novacron_protocol::vm::TargetState;
+    use novacron_protocol::wire::desired::DesiredSet;
     use novacron_protocol::{Generation, HostId};
     use std::sync::Arc;
 

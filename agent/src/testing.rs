@@ -5,7 +5,8 @@ use std::path::Path;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::storage::pool::{DesiredPool, PoolBackend};
-use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
+use novacron_protocol::vm::{DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, ObjectId, VcpuCount};
 
 pub(crate) use crate::hypervisor::testing::vm_id;

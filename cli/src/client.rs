@@ -21,9 +21,11 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use novacron_protocol::api::{self, Page};
+pub(crate) use error::{ClientError, EndpointError};
+use novacron_api::Page;
 use novacron_protocol::{Digest, LogIndex, Name};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+pub(crate) use response::{JsonResponse, RawResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -33,8 +35,6 @@ use uuid::Uuid;
 
 use crate::context::{Context, Endpoint};
 use crate::output;
-pub(crate) use error::{ClientError, EndpointError};
-pub(crate) use response::{JsonResponse, RawResponse};
 
 /// Result of a request that returns JSON.
 pub(crate) type JsonResult<T> = Result<JsonResponse<T>, ClientError>;
@@ -437,7 +437,7 @@ impl Client {
         }
         builder = builder.uri(format!("{endpoint}{}{target}", request.prefix));
         if let Some(key) = &request.idempotency_key {
-            builder = builder.header(api::IDEMPOTENCY_KEY_HEADER, key);
+            builder = builder.header(novacron_api::IDEMPOTENCY_KEY_HEADER, key);
         }
         // OpenTelemetry passes trace context to child processes in this variable.
         if let Ok(parent) = std::env::var("TRACEPARENT")
@@ -492,7 +492,7 @@ impl ApiRequest {
     fn new(method: Method, target: &str) -> Self {
         Self {
             method,
-            prefix: api::PREFIX,
+            prefix: novacron_api::PREFIX,
             target: target.to_owned(),
             payload: RequestBody::None,
             idempotency_key: None,

@@ -20,7 +20,7 @@ pub(crate) mod vm;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
-use novacron_protocol::api::local::LocalRequest;
+use novacron_protocol::wire::local::LocalRequest;
 
 use crate::commands::identity::{token, user};
 use crate::commands::vm::local;

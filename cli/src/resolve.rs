@@ -1,6 +1,6 @@
 //! Resolves a name, ID or unique ID prefix to a resource of any kind.
 
-use novacron_protocol::api::{self, ProblemCode};
+use novacron_api::ProblemCode;
 use novacron_protocol::{Labels, Name};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -26,24 +26,24 @@ macro_rules! resource_views {
 }
 
 resource_views! {
-    api::host::HostView => "host",
-    api::image::ImageView => "image",
-    api::member::MemberView => "member",
-    api::operation::OperationView => "operation",
-    api::token::TokenView => "token",
-    api::user::UserView => "user",
-    novacron_protocol::identity::secret::SecretView => "secret",
-    api::vm::VmView => "vm",
-    novacron_protocol::federation::peer::PeerView => "peer",
-    novacron_protocol::storage::pool::StoragePoolView => "pool",
-    api::volume::VolumeView => "volume",
-    novacron_protocol::backup::view::BackupView => "backup",
-    novacron_protocol::identity::project::ProjectView => "project",
-    novacron_protocol::identity::access::BindingView => "binding",
-    novacron_protocol::scheduling::group::InstanceGroupView => "instance-group",
-    novacron_protocol::federation::recovery::RecoveryPlanView => "recovery-plan",
-    novacron_protocol::backup::schedule::ScheduleView => "schedule",
-    novacron_protocol::network::security::SecurityGroupView => "security-group",
+    novacron_api::host::HostView => "host",
+    novacron_api::image::ImageView => "image",
+    novacron_api::member::MemberView => "member",
+    novacron_api::operation::OperationView => "operation",
+    novacron_api::token::TokenView => "token",
+    novacron_api::user::UserView => "user",
+    novacron_api::identity::secret::SecretView => "secret",
+    novacron_api::vm::VmView => "vm",
+    novacron_api::federation::peer::PeerView => "peer",
+    novacron_api::pool::StoragePoolView => "pool",
+    novacron_api::volume::VolumeView => "volume",
+    novacron_api::backup::BackupView => "backup",
+    novacron_api::identity::project::ProjectView => "project",
+    novacron_api::identity::access::BindingView => "binding",
+    novacron_api::group::InstanceGroupView => "instance-group",
+    novacron_api::federation::recovery::RecoveryPlanView => "recovery-plan",
+    novacron_api::schedule::ScheduleView => "schedule",
+    novacron_api::network::SecurityGroupView => "security-group",
 }
 
 /// Metadata fields common to the API responses for all resource kinds.
@@ -54,7 +54,7 @@ pub(crate) struct AnyResource {
     pub(crate) name: String,
     #[serde(default)]
     pub(crate) labels: Labels,
-    pub(crate) created_at: Option<api::UtcTime>,
+    pub(crate) created_at: Option<novacron_protocol::UtcTime>,
 }
 
 impl AnyResource {
@@ -124,7 +124,7 @@ pub(crate) fn host_reference(client: &Client, reference: &str) -> CliResult<Stri
         Ok(host) => Ok(host.view.id()),
         Err(error) if error.is(ProblemCode::Forbidden) => Ok(reference.to_owned()),
         Err(error) if error.is(ProblemCode::NotFound) => {
-            Ok(find::<api::host::HostView>(client, reference)?.view.meta.id.to_string())
+            Ok(find::<novacron_api::host::HostView>(client, reference)?.view.meta.id.to_string())
         }
         Err(error) => Err(error.into()),
     }
@@ -149,7 +149,7 @@ fn short_ids(ids: &[String]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use novacron_protocol::api::Problem;
+    use novacron_api::Problem;
     use serde_json::json;
 
     use super::*;

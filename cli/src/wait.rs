@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use novacron_protocol::api::operation::{OperationStatus, OperationView};
+use novacron_api::operation::{OperationStatus, OperationView};
 use serde_json::Value;
 
 use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};

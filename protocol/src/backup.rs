@@ -1,9 +1,7 @@
-//! VM backups, repositories, restores and schedules.
+//! VM backups, repositories and restores.
 
 pub mod catalog;
 pub mod files;
 pub mod maintenance;
 pub mod repository;
 pub mod restore;
-pub mod schedule;
-pub mod view;

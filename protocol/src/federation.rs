@@ -6,6 +6,5 @@ pub mod migration;
 pub mod peer;
 pub mod placement;
 pub mod recovery;
+pub mod summary;
 pub mod token;
-pub mod view;
-pub mod wire;

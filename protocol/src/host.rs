@@ -14,8 +14,8 @@ use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::pool::PoolReport;
 use crate::storage::volume::Volume;
-use crate::vm::{CpuFeatures, HardwareVersion, LocalName};
-use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
+use crate::vm::{CpuFeatures, HardwareVersion};
+use crate::{ByteCount, Labels, LocalName, Name, VcpuCount, VolumeId};
 
 /// The resources that a host offers to VMs. The agent reports them on connect and on every change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -251,4 +251,14 @@ impl Connectivity {
     pub fn as_str(self) -> &'static str {
         self.into()
     }
+}
+
+/// Amounts of CPU, memory and disk space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ResourceAmounts {
+    /// Virtual CPUs.
+    pub cpus: VcpuCount,
+    pub memory: ByteCount,
+    pub disk: ByteCount,
 }

@@ -2,9 +2,11 @@
 
 pub mod address;
 mod desired;
+pub mod hostname;
+pub mod mac;
 pub mod security;
 mod spec;
-pub mod view;
+pub mod status;
 
 pub use address::{AddressRange, Cidr};
 pub use desired::{

@@ -3,6 +3,10 @@
 pub mod address;
 pub mod digest;
 pub mod id;
+pub mod local_name;
 pub mod name;
+pub mod reference;
 pub(crate) mod repr;
+pub mod spec_error;
+pub mod time;
 pub mod unit;

@@ -5,21 +5,29 @@
 //! | [`hello`] | any two nodes | first frame of every session |
 //! | [`join`] | joining node and member | a separate ALPN that needs no client certificate |
 //! | [`agent`] | agent and member | one long-lived stream per traffic class (send priority) |
+//! | [`desired`], [`signed`] | agent and leader | parts of [`agent`] messages |
 //! | [`site_link`] | agent and leader | parts of [`agent`] messages |
 //! | [`member`] | two members | long-lived streams and RPCs |
 //! | [`raft`] | two members | frames in traffic class `lease` |
 //! | [`call`] | any two nodes | one stream per RPC |
 //! | [`telemetry`] | agent and member | frames in traffic class `telemetry` |
-//! | [`upgrade`] | leader and any node | parts of [`call`] messages |
+//! | [`upgrade`], [`fault`] | leader and any node | parts of [`call`] messages |
+//! | [`federation`] | members of peered clusters | parts of [`call`] messages |
+//! | [`local`] | CLI and agent | JSON on the agent's admin socket |
 
 pub mod agent;
 pub mod call;
 pub mod class;
+pub mod desired;
+pub mod fault;
+pub mod federation;
 pub mod hello;
 pub mod join;
 pub mod join_token;
+pub mod local;
 pub mod member;
 pub mod raft;
+pub mod signed;
 pub mod site_link;
 pub mod telemetry;
 pub mod upgrade;

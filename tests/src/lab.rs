@@ -16,7 +16,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::storage::pool::{PoolState, StoragePoolView};
+use novacron_api::pool::StoragePoolView;
+use novacron_protocol::storage::pool::PoolState;
 
 pub mod agent;
 pub mod binaries;

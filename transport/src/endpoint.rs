@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use novacron_protocol::api::cluster::drill::PacketFault;
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::version::{SUPPORTED, VersionRange};
+use novacron_protocol::wire::fault::PacketFault;
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use novacron_protocol::{ClusterId, DialAddress, MemberId, ObjectId};
 use quinn::VarInt;
@@ -16,9 +16,8 @@ use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::close::CloseReason;
 use crate::dns::{self, ResolveError};
-use crate::driver::config;
 use crate::driver::fault::FAULT_START_DELAY;
-use crate::driver::{self, DialPurpose};
+use crate::driver::{self, DialPurpose, config};
 use crate::pki::certificate::PeerCertificate;
 use crate::pki::identity::IdentityStore;
 use crate::pki::revocation::RevokedSet;

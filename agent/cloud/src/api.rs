@@ -5,8 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use novacron_protocol::scheduling::cloud::{Capability, CloudCredentials};
-use novacron_protocol::vm::LocalName;
-use novacron_protocol::{ByteCount, HostId, Name, VmId};
+use novacron_protocol::{ByteCount, HostId, LocalName, Name, VmId};
 
 /// The compute API of one region of a cloud. Calls block, and make no retries.
 ///

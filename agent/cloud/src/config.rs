@@ -8,8 +8,7 @@ use novacron_daemon::config::ConfigError;
 use novacron_protocol::limits::MEMORY_MIN;
 use novacron_protocol::scheduling::cloud::{InstanceType, OFFER_ENTRIES_MAX};
 use novacron_protocol::scheduling::cost::Money;
-use novacron_protocol::vm::LocalName;
-use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
+use novacron_protocol::{ByteCount, Labels, LocalName, Name, VcpuCount};
 use serde::Deserialize;
 use serde_json::json;
 

@@ -24,7 +24,8 @@ use novacron_daemon::Clock;
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::scheduling::cloud::{CloudCredentials, CloudOffer, OFFER_ENTRIES_MAX};
-use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskRetention, TargetState};
+use novacron_protocol::vm::{DiskRetention, TargetState};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Digest, HostId, Name, VmId};
 use parking_lot::Mutex;
 

@@ -8,8 +8,7 @@ use std::net::IpAddr;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use novacron_protocol::scheduling::cloud::{Capability, CloudCredentials};
-use novacron_protocol::vm::LocalName;
-use novacron_protocol::{ByteCount, Name};
+use novacron_protocol::{ByteCount, LocalName, Name};
 use serde::Deserialize;
 use ureq::http::Uri;
 

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{DesiredSet, DesiredVm, LocalOverride};
+use novacron_protocol::vm::LocalOverride;
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{Generation, VmId};
 
 /// Result of validating a [`DesiredSet`], the list of VMs that the control plane assigns to this

@@ -15,10 +15,10 @@ use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{
-    DesiredSet, DesiredVm, DiskRetention, LocalOverride, ObservedVm, OnDisconnect, StopMode,
-    TargetState, VmState,
+    DiskRetention, LocalOverride, OnDisconnect, StopMode, TargetState, VmState,
 };
 use novacron_protocol::wire::agent::HostReport;
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::{Digest, Generation, HostId, VmId};
 
 use crate::desired::{

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use novacron_protocol::backup::schedule::{
+use novacron_protocol::limits::RUN_REPORTS_MAX;
+use novacron_protocol::schedule::{
     AttemptStatus, CronTimes, DesiredSchedule, JobState, RunKey, RunReport, ScheduleRun,
     ScheduledJob,
 };
-use novacron_protocol::limits::RUN_REPORTS_MAX;
 use novacron_protocol::{Millis, ObjectId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -131,7 +131,7 @@ impl HostJobs {
 
 #[cfg(test)]
 mod tests {
-    use novacron_protocol::backup::schedule::RunState;
+    use novacron_protocol::schedule::RunState;
 
     use super::*;
 

@@ -37,20 +37,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::Generation;
-use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
-use novacron_protocol::vm::{
-    DesiredVm, OneShotAction, OneShotKind, StopMode, TargetState, VmState,
-};
-
-use crate::backoff::next_delay;
-use crate::desired::VmProgress;
 use addresses::AddressTracker;
 pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
 pub use handover::DestinationReadiness;
 use handover::Handover;
 use host_shutdown::HostShutdownStep;
+use novacron_protocol::Generation;
+use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
+use novacron_protocol::vm::{OneShotAction, OneShotKind, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::DesiredVm;
 use retry::{
     CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF, truncate_reason,
 };
@@ -58,6 +54,9 @@ use shutdown::ShutdownTimer;
 use storage::StorageState;
 pub use task::{TaskOutcome, VmTask};
 use transition::{VmEvent, VmGoal, VmPhase, VmStep, reported_as};
+
+use crate::backoff::next_delay;
+use crate::desired::VmProgress;
 
 /// The state machine that reconciles one VM with its desired state.
 #[derive(Debug)]

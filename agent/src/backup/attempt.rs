@@ -7,7 +7,7 @@ use novacron_protocol::backup::catalog::{
 };
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::storage::replica::ReplicaFileRole;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, ObjectId};
 use novacron_repository::store::Throttle;
 use novacron_repository::{

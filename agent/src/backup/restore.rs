@@ -12,8 +12,10 @@ mod server;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use context::{JobContext, JobInput};
 use novacron_agent_core::{HostReconciler, TaskOutcome};
-use novacron_protocol::vm::{DesiredVm, TargetState};
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, VmId};
 use novacron_repository::store::Throttle;
 use parking_lot::Mutex;
@@ -21,7 +23,6 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::storage::copy::DiskCopier;
-use context::{JobContext, JobInput};
 
 /// The event loop's interface to this host's restores.
 pub(crate) struct Restorer {

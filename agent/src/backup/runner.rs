@@ -18,7 +18,8 @@ use novacron_protocol::backup::catalog::{
 };
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::limits::TEXT_LEN_MAX;
-use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
+use novacron_protocol::vm::{DiskOrigin, TargetState};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
 use novacron_repository::Progress;
 use novacron_repository::store::Throttle;

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use novacron_daemon::repository::StepServer;
 use novacron_daemon::upgrade::UpgradeHandler;
-use novacron_protocol::api::cluster::drill::NodeFault;
 use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::limits::{CONSOLES_PER_HOST_MAX, EXPORTS_PER_HOST_MAX};
 use novacron_protocol::migration::{MigrationProgress, MigrationTarget};
@@ -19,6 +18,7 @@ use novacron_protocol::storage::volume::VolumeRequest;
 use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, HostState};
+use novacron_protocol::wire::fault::NodeFault;
 use novacron_protocol::wire::upgrade::UpgradeComponent;
 use novacron_protocol::{Name, ObjectId, VmId, VolumeId};
 use novacron_transport::{IncomingCall, SessionError};

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use novacron_hde::delta::{self, BaseSignature, Chunking};
-use novacron_protocol::api::cluster::drill::NodeFault;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
 use novacron_protocol::storage::image::ImageChunk;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::ToAgent;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::fault::NodeFault;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::{ClusterId, DialAddress, Digest, HostId, ImageId, MemberId, VmId};

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use novacron_protocol::ByteCount;
-use novacron_protocol::vm::DiskCache;
+use novacron_protocol::storage::pool::DiskCache;
 
 /// `qemu-img` options of an overlay. With subclusters, the first small write to a cluster does not
 /// copy the rest of it from the image. Clusters stay at 64 KiB, the unit of discards, dirty bitmaps and

@@ -5,7 +5,7 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::scheduling::dedicated::{
     CpuSet, DedicatedInventory, HugepageSize, NumaNode,
 };
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use roxmltree::{Document, Node};
 use serde::{Deserialize, Serialize};
 

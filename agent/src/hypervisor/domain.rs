@@ -3,12 +3,14 @@
 
 use std::path::PathBuf;
 
+use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::dedicated::PciDevice;
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::vm::{
-    BootDevice, Chipset, CpuFeatures, DiskBus, DiskCache, HardwareVersion, IoLimits, LocalName,
-    MacAddress, NicModel, Platform, VmSpec,
+    BootDevice, Chipset, CpuFeatures, DiskBus, HardwareVersion, IoLimits, NicModel, Platform,
+    VmSpec,
 };
-use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
+use novacron_protocol::{ByteCount, Generation, LocalName, Name, VcpuCount, VmId};
 
 use crate::disk::DiskLocation;
 use crate::disk::link::DiskFormat;

@@ -527,7 +527,8 @@ mod tests {
     use crate::hypervisor::KernelBoot;
     use crate::hypervisor::binding::HostBinding;
     use novacron_protocol::scheduling::dedicated::{HugepageSize, PciDevice};
-    use novacron_protocol::vm::{DiskCache, HardwareVersion, NicModel, OsProfile, VmSpec};
+    use novacron_protocol::storage::pool::DiskCache;
+    use novacron_protocol::vm::{HardwareVersion, NicModel, OsProfile, VmSpec};
     use novacron_protocol::{ByteCount, Generation, VcpuCount, VmId};
 
     fn id() -> VmId {

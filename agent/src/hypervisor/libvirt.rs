@@ -30,15 +30,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use connection::Connection;
+use copy::CopyPauses;
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_daemon::trace;
 use novacron_protocol::host::HostNetworks;
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
-use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
-use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
+use novacron_protocol::vm::{ConsoleKind, GuestIdentity, VmSnapshot};
+use novacron_protocol::{ByteCount, Generation, LocalName, Name, VcpuCount, VmId};
 use parking_lot::Mutex;
+use stats::StatsRecord;
 use uuid::Uuid;
 use virt::error::{Error, ErrorDomain, ErrorNumber};
 
@@ -50,9 +53,6 @@ use super::{
 };
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
 use crate::disk::{DiskCopy, DiskLocation, StorageError, link};
-use connection::Connection;
-use copy::CopyPauses;
-use stats::StatsRecord;
 
 /// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
 pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";

@@ -4,7 +4,7 @@
 //! host's default network, which the destination reports to the source together with its storage
 //! paths. A destination in another cluster reports the network of every NIC.
 
-use novacron_protocol::vm::MacAddress;
+use novacron_protocol::network::mac::MacAddress;
 use roxmltree::{Document, Node};
 
 use crate::hypervisor::xml::{element, elements};

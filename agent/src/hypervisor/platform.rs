@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use novacron_protocol::LocalName;
 use novacron_protocol::host::{HostPlatform, SecureBootKeys};
 use novacron_protocol::limits::{MACHINE_ALIASES_MAX, PLATFORM_NAMES_MAX};
-use novacron_protocol::vm::{CPU_MODES, CpuFeatures, HardwareVersion, LocalName};
+use novacron_protocol::vm::{CPU_MODES, CpuFeatures, HardwareVersion};
 use roxmltree::{Document, Node};
 use serde_json::Value;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use novacron_protocol::vm::SignedDesiredSet;
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::{Generation, HostId};
 use novacron_transport::IdentityStore;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use novacron_agent_core::migration::mirror::{MirrorLag, MirrorMonitor, WriteBlockingTrigger};
 use novacron_agent_core::migration::source::MigrationMode;
 use novacron_protocol::migration::{MigrationProgress, diverges};
-use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
 use novacron_transport::Session;
 

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use novacron_protocol::migration::{MigrationProgress, MigrationTarget};
-use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Bitrate, ByteCount};
 use novacron_transport::Session;
 use tokio::io::AsyncReadExt as _;

@@ -21,9 +21,9 @@ use novacron_protocol::federation::migration::DesiredMove;
 use novacron_protocol::migration::{
     MigrationProgress, MigrationRole, MigrationTarget, downtime_max,
 };
-use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse, DestinationStatus};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ByteCount, VmId};
 use novacron_transport::{Endpoint, Links, Session};
@@ -46,9 +46,9 @@ use crate::hypervisor::migrations::{
     GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationDriver, MigrationRoute,
     SnapshotMetadata,
 };
-use crate::hypervisor::nic_mapping::NicMoves;
+use crate::hypervisor::nic_mapping::{self, NicMoves};
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{HypervisorError, HypervisorResult, nic_mapping, path_map};
+use crate::hypervisor::{HypervisorError, HypervisorResult, path_map};
 use crate::storage::backend::PoolDisk;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;

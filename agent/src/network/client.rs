@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use novacron_protocol::network::{DesiredNetwork, NetworkHealth, NetworkReport};
-use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallRequest;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::{Generation, VmId};
 use novacron_transport::{Links, Session};
 use tokio::sync::watch;

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use novacron_protocol::network::security::DesiredFirewall;
 use novacron_protocol::network::{DesiredNetwork, NetworkPort};
-use novacron_protocol::vm::{DesiredSet, DesiredVm, TargetState};
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{Name, VmId};
 use serde::{Deserialize, Serialize};
 

@@ -36,8 +36,9 @@ use novacron_protocol::storage::image::ImageFile;
 use novacron_protocol::storage::replica::{
     ReplicaFile, ReplicaFileRole, ReplicaVersion, ReplicationSide,
 };
-use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
+use novacron_protocol::vm::{DiskOrigin, TargetState};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{
     ByteCount, ClusterId, Digest, Generation, HostId, Millis, Name, ObjectId, Timestamp, VmId,
 };
@@ -48,11 +49,10 @@ use tokio::time::sleep;
 
 use super::delta;
 use crate::disk::{StorageError, StorageResult, free_in, qemu_img};
-use crate::files::make_dir;
+use crate::files::{self, make_dir};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::{VmFiles, file_name};
-use crate::watched;
-use crate::{blocking, files};
+use crate::{blocking, watched};
 
 /// Stores replicas of the disks of other hosts' VMs, so that those VMs can fail over to this host.
 #[derive(Debug, Clone)]

@@ -2,8 +2,8 @@
 
 use novacron_agent_core::HostReconciler;
 use novacron_protocol::VmId;
-use novacron_protocol::api::local::{LocalRequest, LocalResponse, LocalVm};
 use novacron_protocol::vm::{StopMode, TargetState, VmState};
+use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalVm};
 use tokio::sync::oneshot;
 
 use super::calls::HypervisorCalls;
@@ -164,7 +164,7 @@ mod tests {
 
     use novacron_agent_core::{DomainInfo, DomainState, JournalState};
     use novacron_protocol::migration::MigrationRole;
-    use novacron_protocol::vm::DesiredSet;
+    use novacron_protocol::wire::desired::DesiredSet;
     use novacron_protocol::{Generation, HostId};
     use uuid::Uuid;
 

@@ -1,13 +1,12 @@
 //! The admin socket: a root-only Unix socket for managing this host's VMs while the control plane
 //! is unreachable.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
-use novacron_protocol::api::local::{LocalRequest, LocalResponse};
+use novacron_protocol::wire::local::{LocalRequest, LocalResponse};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};

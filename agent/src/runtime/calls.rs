@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use novacron_agent_core::TaskOutcome;
 use novacron_daemon::trace;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

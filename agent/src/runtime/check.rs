@@ -13,9 +13,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use novacron_protocol::VmId;
 use novacron_protocol::host::{HostPlatform, SecureBootKeys};
-use novacron_protocol::vm::{HardwareVersion, LocalName, Nic, NicModel};
+use novacron_protocol::vm::{HardwareVersion, Nic, NicModel};
+use novacron_protocol::{LocalName, VmId};
 use rustix::fs::Access;
 use tempfile::TempDir;
 use uuid::Uuid;

@@ -7,11 +7,11 @@ use novacron_agent_core::{
 };
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::{MemberId, Millis, VmId};
 use novacron_transport::{ConnectError, LinkEvent, ReconnectPacing};
 use tokio::sync::mpsc;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
-use novacron_protocol::vm::{DesiredVm, DiskOrigin, OneShotKind};
+use novacron_protocol::vm::{DiskOrigin, OneShotKind};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Digest, VmId};
 use tokio_util::sync::CancellationToken;
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use novacron_agent_core::{DomainInfo, HostReconciler, TaskOutcome};
 use novacron_protocol::VmId;
-use novacron_protocol::api::local::{LocalRequest, LocalResponse};
 use novacron_protocol::host::HostNetworks;
 use novacron_protocol::vm::OneShotKind;
+use novacron_protocol::wire::local::{LocalRequest, LocalResponse};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::hypervisor::{HostInfo, HypervisorEvent, HypervisorResult};

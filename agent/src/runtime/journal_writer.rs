@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use novacron_agent_core::JournalUpdate;
-use novacron_protocol::vm::SignedDesiredSet;
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use tokio::sync::mpsc;
 
 use super::input::LoopInput;

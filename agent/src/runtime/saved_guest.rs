@@ -6,7 +6,7 @@
 
 use std::io;
 
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, VmId};
 
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};

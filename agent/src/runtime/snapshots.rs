@@ -3,7 +3,7 @@
 
 use std::io;
 
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, Name, VmId};
 
 use super::drift_check::{self, LiveState};

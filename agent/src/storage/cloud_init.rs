@@ -8,9 +8,9 @@ mod iso9660;
 mod network_config;
 
 use novacron_protocol::Digest;
-use novacron_protocol::vm::{
-    Chipset, CloudInit, DesiredVm, DiskBus, GuestHostname, OsProfile, VmSpec,
-};
+use novacron_protocol::network::hostname::GuestHostname;
+use novacron_protocol::vm::{Chipset, CloudInit, DiskBus, OsProfile, VmSpec};
+use novacron_protocol::wire::desired::DesiredVm;
 
 /// Whether `vm` needs a cloud-init seed image. It does if it has a boot disk or any cloud-init
 /// settings.

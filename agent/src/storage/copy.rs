@@ -17,11 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use claims::{DiskClaim, DiskClaims};
 use novacron_agent_core::TaskOutcome;
 use novacron_daemon::Clock;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::replica::ReplicaFile;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Timestamp, VmId};
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +32,6 @@ use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::backend::PoolDisk;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::{CopyPlan, VmFiles};
-use claims::{DiskClaim, DiskClaims};
 
 /// Copies VM disks within this host, for cloning, replication and export.
 #[derive(Debug, Clone)]

@@ -17,22 +17,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use delta_base::DeltaBase;
 use futures_util::StreamExt as _;
 use novacron_protocol::limits::{BLOB_BYTES_MAX, CHUNK_BYTES};
 use novacron_protocol::storage::image::{
     FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Digest, ImageId};
 use novacron_transport::Session;
 use parking_lot::Mutex;
+use site::DownloadProgress;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinSet;
 
 use crate::disk::{StorageError, StorageResult};
 use crate::{blocking, files};
-use delta_base::DeltaBase;
-use site::DownloadProgress;
 
 /// A source of image blobs, normally the control-plane members.
 pub trait BlobSource: Send + Sync {

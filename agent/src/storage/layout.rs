@@ -31,13 +31,13 @@ use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
-use novacron_protocol::vm::{
-    CdDrive, CloudInit, DataDisk, DesiredVm, DiskRetention, Nic, OsProfile,
-};
+use novacron_protocol::vm::{CdDrive, CloudInit, DataDisk, DiskRetention, Nic, OsProfile};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
+use crate::blocking;
 use crate::disk::{StorageError, StorageResult, allocated_bytes};
-use crate::files::make_dir;
+use crate::files::{self, make_dir};
 use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::{DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use crate::network::config::bridge_name;
@@ -45,7 +45,6 @@ use crate::storage::cloud_init;
 use crate::storage::images::ImageStore;
 use crate::storage::pools::StoragePools;
 use crate::storage::volumes::VolumeStore;
-use crate::{blocking, files};
 
 pub(crate) use disks::CopyPlan;
 pub(crate) use firmware::FirmwareState;

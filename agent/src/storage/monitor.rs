@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use novacron_protocol::limits::POOL_MESSAGE_LEN_MAX;
 use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolHealth, PoolReport};
-use novacron_protocol::vm::{DesiredSet, DesiredVm, TargetState};
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Generation, ObjectId, VmId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

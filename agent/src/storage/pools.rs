@@ -13,8 +13,9 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 use std::{io, iter, thread};
 
-use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolBackend};
-use novacron_protocol::vm::DiskCache;
+use identity::LocalDirs;
+pub(crate) use identity::{PoolFault, token_key};
+use novacron_protocol::storage::pool::{DesiredPool, DiskCache, LockSupport, PoolBackend};
 use novacron_protocol::{Name, ObjectId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -26,8 +27,6 @@ use super::backend::{PoolDisk, PoolKey, StorageBackend};
 use crate::blocking;
 use crate::disk::rbd::RbdPool;
 use crate::disk::{StorageError, StorageResult};
-use identity::LocalDirs;
-pub(crate) use identity::{PoolFault, token_key};
 
 /// The storage that holds VM disks. The pool `None` is the host's default directory.
 #[derive(Debug)]

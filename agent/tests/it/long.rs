@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
-use novacron_protocol::vm::{DesiredVm, VmState};
+use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::agent::FromAgent;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::telemetry::Batch;
 
 use crate::agent::{config, desired_vm, enrol};

@@ -10,14 +10,15 @@ use novacron_daemon::Clock;
 use novacron_hde::delta::{BaseSignature, encode_once};
 use novacron_hde::telemetry::BatchDecoder;
 use novacron_protocol::encoding::codec;
+use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::vm::SignedDesiredSet;
-use novacron_protocol::vm::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, HostReport, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::wire::join::{AdmissionRequest, HostWelcome, JoinResponse, MemberAddress};
-use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::wire::telemetry::{Batch, Coverage, TelemetryRequest, TelemetryResponse};
 use novacron_protocol::{
     ClusterId, DialAddress, Digest, Generation, HostId, MemberId, Term, TokenId,

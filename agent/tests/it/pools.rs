@@ -9,8 +9,9 @@ use novacron_agent::disk::StorageError;
 use novacron_agent::storage::images::ImageStore;
 use novacron_agent::storage::layout::VmFiles;
 use novacron_protocol::storage::pool::{DesiredPool, PoolBackend, PoolHealth};
-use novacron_protocol::vm::{DesiredSet, VmState};
+use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::agent::FromAgent;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::{Generation, Name, ObjectId};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 

@@ -10,11 +10,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use novacron_protocol::backup::view::BackupView;
+use novacron_api::backup::BackupView;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::network::member_address;
-use novacron_tests::lab::process::Daemon;
-use novacron_tests::lab::{Lab, Plan, guest, process};
+use novacron_tests::lab::process::{self, Daemon};
+use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 use serde_json::json;
 

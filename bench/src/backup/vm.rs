@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use novacron_protocol::backup::view::BackupView;
+use novacron_api::backup::BackupView;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;

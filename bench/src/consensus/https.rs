@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
+use novacron_api::host::HostView;
+use novacron_api::identity::login::TokenPair;
 use novacron_protocol::HostId;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::identity::login::TokenPair;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde::Deserialize;

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use novacron_protocol::api::Page;
-use novacron_protocol::federation::view::FederatedCluster;
+use novacron_api::Page;
+use novacron_api::federation::view::FederatedCluster;
 use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::wait;
 use serde::de::IgnoredAny;

@@ -13,7 +13,7 @@ use novacron_agent::disk::tuning::{
     METADATA_CACHE_BYTES, OVERLAY_OPTIONS, aio_mode, extend_sparsely,
 };
 use novacron_protocol::ByteCount;
-use novacron_protocol::vm::DiskCache;
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_tests::lab::{binaries, process};
 use novacron_tests::wait;
 use serde_json::{Value, json};

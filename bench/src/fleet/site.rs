@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use novacron_protocol::api::dwcp::DwcpStatus;
+use novacron_api::dwcp::DwcpStatus;
 use novacron_protocol::{Bitrate, ByteCount};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::{Lab, Plan};

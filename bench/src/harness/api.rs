@@ -1,24 +1,21 @@
 //! Minimal admin API client for the benchmarks.
 
-use std::fs;
 use std::io::{BufRead as _, BufReader, Read};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::Page;
-use novacron_protocol::api::cluster::ClusterView;
-use novacron_protocol::api::event::EventView;
-use novacron_protocol::api::host::{CordonHost, HostView};
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::member::{
-    LeadershipTransferred, MemberRole, MemberView, TransferLeadership,
-};
-use novacron_protocol::api::metrics::QueryResult;
-use novacron_protocol::api::token::{CreateToken, TokenCreated};
-use novacron_protocol::api::vm::{CreateVm, StartChoice, VmAccepted};
+use novacron_api::Page;
+use novacron_api::cluster::ClusterView;
+use novacron_api::event::EventView;
+use novacron_api::host::{CordonHost, HostView};
+use novacron_api::image::ImageView;
+use novacron_api::member::{LeadershipTransferred, MemberRole, MemberView, TransferLeadership};
+use novacron_api::token::{CreateToken, TokenCreated};
+use novacron_api::vm::{CreateVm, StartChoice, VmAccepted};
+use novacron_protocol::metrics::QueryResult;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{ByteCount, ImageId, Labels, MemberId, Millis, OperationId, VcpuCount};

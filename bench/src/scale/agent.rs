@@ -11,9 +11,10 @@ use anyhow::Result;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::host::{HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::vm::{ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ReconnectWindow, ToAgent};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{DialAddress, Generation, MemberId, Millis, Term, VmId};
 use novacron_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, KeyRequest, LinkEvent, Links,

@@ -8,8 +8,8 @@ use std::thread::{available_parallelism, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::cluster::ClusterView;
-use novacron_protocol::api::vm::{CreateVm, StartChoice};
+use novacron_api::cluster::ClusterView;
+use novacron_api::vm::{CreateVm, StartChoice};
 use novacron_protocol::vm::{Nic, VmSpec, lease};
 use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{ByteCount, ImageId, Labels, Term, VcpuCount};

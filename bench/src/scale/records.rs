@@ -10,11 +10,12 @@ use novacron_controlplane_core::command::{
 };
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory, HostPlatform};
-use novacron_protocol::vm::{LocalName, ObservedVm, VmSpec, VmState};
+use novacron_protocol::vm::{VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
-    ByteCount, Digest, Generation, HostId, ImageId, Labels, OperationId, Timestamp, TokenId,
-    VcpuCount, VmId,
+    ByteCount, Digest, Generation, HostId, ImageId, Labels, LocalName, OperationId, Timestamp,
+    TokenId, VcpuCount, VmId,
 };
 use tokio::task::JoinSet;
 use uuid::Uuid;

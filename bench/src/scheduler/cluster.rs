@@ -12,7 +12,8 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
-use novacron_protocol::vm::{ObservedVm, VmSpec, VmState};
+use novacron_protocol::vm::{VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{

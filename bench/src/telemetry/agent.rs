@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::metrics::QueryResult;
+use novacron_protocol::metrics::QueryResult;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::hypervisor::{Driver, Libvirtd};
 use novacron_tests::lab::{Lab, Plan};

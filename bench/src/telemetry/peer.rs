@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use novacron_controlplane::telemetry::export::encode_remote_write;
-use novacron_protocol::api::metrics::SeriesLabels;
+use novacron_protocol::metrics::SeriesLabels;
 use novacron_tests::lab::monitoring::MonitoringServer;
 
 use super::cost::{self, StorageCost};

@@ -2,8 +2,8 @@
 
 use std::sync::PoisonError;
 
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::identity::login::{RefreshRequest, TokenPair};
+use novacron_api::ProblemCode;
+use novacron_api::identity::login::{RefreshRequest, TokenPair};
 use uuid::Uuid;
 
 use super::{ApiRequest, Client, ClientError};
@@ -67,7 +67,7 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use novacron_protocol::api::Problem;
+    use novacron_api::Problem;
     use serde_json::{Value, json};
 
     use super::*;

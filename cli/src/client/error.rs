@@ -3,7 +3,7 @@
 use std::error::Error as _;
 use std::io;
 
-use novacron_protocol::api::{Problem, ProblemCode};
+use novacron_api::{Problem, ProblemCode};
 use rustls::CertificateError;
 
 use crate::context::Endpoint;

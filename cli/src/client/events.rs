@@ -9,9 +9,9 @@ use std::io::{BufRead, BufReader, Read};
 use std::thread;
 use std::time::Duration;
 
+use novacron_api::event::EventView;
+use novacron_api::{Problem, ProblemCode};
 use novacron_protocol::LogIndex;
-use novacron_protocol::api::event::EventView;
-use novacron_protocol::api::{Problem, ProblemCode};
 use serde_json::Value;
 
 use super::{ApiRequest, Client, ClientError, EndpointError};

@@ -57,7 +57,7 @@ impl FakeResponse {
         Self::Complete { status, headers: Vec::new(), body: value.to_string().into_bytes() }
     }
 
-    pub(crate) fn problem(problem: &novacron_protocol::api::Problem) -> Self {
+    pub(crate) fn problem(problem: &novacron_api::Problem) -> Self {
         let value = serde_json::to_value(problem).unwrap();
         Self::json(problem.status, &value)
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use novacron_api::{Problem, ProblemCode};
 use novacron_protocol::Timestamp;
-use novacron_protocol::api::{Problem, ProblemCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http;

@@ -5,7 +5,7 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
-use novacron_protocol::api::{self, ProblemCode};
+use novacron_api::ProblemCode;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -63,7 +63,7 @@ impl Client {
         let malformed =
             |detail: String| ClientError::Malformed { endpoint: endpoint.clone(), detail };
         let stream = self.dial(endpoint).map_err(|error| fault(&error))?;
-        let url = format!("{endpoint}{}{target}", api::PREFIX).replacen("https", "wss", 1);
+        let url = format!("{endpoint}{}{target}", novacron_api::PREFIX).replacen("https", "wss", 1);
         let mut request =
             url.into_client_request().map_err(|error| malformed(error.to_string()))?;
         let token = HeaderValue::from_str(authorization)

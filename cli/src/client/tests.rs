@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
+use novacron_api::{Problem, ProblemCode};
 use novacron_protocol::LogIndex;
-use novacron_protocol::api::{Problem, ProblemCode};
 use serde_json::json;
 
 use super::events::{EventCursor, follow};

@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
+use novacron_api::ProblemCode;
+use novacron_api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
+use novacron_protocol::group::GROUP_LABEL;
 use novacron_protocol::identity::project::unless_default;
-use novacron_protocol::scheduling::group::GROUP_LABEL;
 use novacron_protocol::{Labels, Name};
 use serde::Serialize;
 use serde_json::{Value, json};

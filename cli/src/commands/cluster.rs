@@ -13,11 +13,12 @@ pub(crate) mod upgrade;
 use std::time::Duration;
 
 use clap::Subcommand;
+use novacron_api::ProblemCode;
+use novacron_api::cluster::ClusterView;
+use novacron_api::identity::ca::RotateCa;
+use novacron_api::member::{MemberRole, MemberView};
 use novacron_backup::ImageInclusion;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::{ClusterCounts, ClusterView};
-use novacron_protocol::api::member::{MemberRole, MemberView};
-use novacron_protocol::identity::pki::RotateCa;
+use novacron_protocol::cluster::ClusterCounts;
 use serde_json::json;
 
 use crate::client::{Client, ClientError, JsonResponse};

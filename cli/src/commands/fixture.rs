@@ -1,7 +1,7 @@
 //! Shared fixtures for command tests.
 
 use clap::Parser as _;
-use novacron_protocol::api::UtcTime;
+use novacron_protocol::UtcTime;
 
 use super::CommandLine;
 use crate::client::fake::{FakeAuthority, FakeMember};

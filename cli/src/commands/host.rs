@@ -3,17 +3,15 @@
 mod drain;
 
 use clap::Subcommand;
+use novacron_api::host::{ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView};
 use novacron_protocol::Name;
-use novacron_protocol::api::host::{
-    ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, ResourceAmounts,
-};
-use novacron_protocol::host::{Connectivity, HostPlatform};
+use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
 
-use super::metrics;
-use super::resource;
 use super::scheduling::{cloud, rules};
+use super::{metrics, resource};
 use crate::client::JsonResponse;
-use crate::commands::federation::view::{self as federated, ClusterScope};
+use crate::commands::federation::view as federated;
+use crate::commands::federation::view::ClusterScope;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;
@@ -285,7 +283,7 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
         for (label, names) in [("bridges", &all.bridges), ("networks", &all.networks)] {
             let names = names
                 .iter()
-                .map(novacron_protocol::vm::LocalName::as_str)
+                .map(novacron_protocol::types::local_name::LocalName::as_str)
                 .collect::<Vec<_>>()
                 .join(", ");
             fields.push(label, Cell::or_dash(Some(names).filter(|names| !names.is_empty())));

@@ -13,12 +13,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use novacron_api::ProblemCode;
+use novacron_api::image::{CreateImage, ImageAccepted, ImageSpec, ImageView};
+use novacron_api::operation::OperationView;
 use novacron_import::GrowingFile;
 use novacron_import::catalogue::{self, CatalogueEntry};
 use novacron_import::disk::{self, TargetFormat};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::{CreateImage, ImageAccepted, ImageSpec, ImageView};
-use novacron_protocol::api::operation::OperationView;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::{ByteCount, Name};

@@ -8,16 +8,15 @@ mod health;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::member::{
-    LeadershipTransferred, MemberRole, MemberView, TransferLeadership,
-};
+use novacron_api::ProblemCode;
+use novacron_api::member::{LeadershipTransferred, MemberRole, MemberView, TransferLeadership};
 
 use super::resource;
 use crate::client::{Client, ClientError, JsonResponse};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
-use crate::output::{self, age, table::Cell, table::Table, table::Tone};
+use crate::output::table::{Cell, Table, Tone};
+use crate::output::{self, age};
 use crate::resolve;
 
 #[derive(Debug, Subcommand)]

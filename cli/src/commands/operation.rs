@@ -1,7 +1,7 @@
 //! `novacron operation`: tracks and cancels long-running operations.
 
 use clap::Subcommand;
-use novacron_protocol::api::operation::{OperationStatus, OperationView};
+use novacron_api::operation::{OperationStatus, OperationView};
 
 use super::resource;
 use crate::client::JsonResponse;

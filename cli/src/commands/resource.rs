@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use novacron_api::resource::{KindInfo, ResourceVerb};
 use novacron_protocol::Labels;
-use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

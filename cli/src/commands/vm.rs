@@ -24,17 +24,14 @@ use std::path::{Path, PathBuf};
 
 use batch::VmSelector;
 use clap::{Args, Subcommand};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::host::AdoptDomain;
-use novacron_protocol::api::local::LocalRequest;
-use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
-use novacron_protocol::api::operation::OperationView;
-use novacron_protocol::api::vm::{
-    CloneVm, PlacementExplanation, StartChoice, StopChoice, StopVm, VmAccepted, VmDryRun, VmStatus,
-    VmView,
-};
+use novacron_api::ProblemCode;
+use novacron_api::host::AdoptDomain;
+use novacron_api::migration::{MigrateVm, MigrationPlan, MigrationView};
+use novacron_api::operation::OperationView;
+use novacron_api::vm::{CloneVm, PlacementExplanation, StartChoice, VmAccepted, VmDryRun, VmView};
 use novacron_protocol::storage::disk_move::MoveDisks;
-use novacron_protocol::vm::GuestIdentity;
+use novacron_protocol::vm::{GuestIdentity, VmStatus};
+use novacron_protocol::wire::local::{LocalRequest, StopChoice, StopVm};
 use novacron_protocol::{Millis, Name};
 use serde_json::Value;
 pub(super) use spec_file::{SpecFile, complete_spec};

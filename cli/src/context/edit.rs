@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use novacron_api::identity::login::TokenPair;
 use novacron_atomic_file::{AtomicFile, Fsync};
-use novacron_protocol::identity::login::TokenPair;
 use toml_edit::{DocumentMut, Value};
 
 use super::{BearerToken, unreadable, unwritable};

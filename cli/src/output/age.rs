@@ -1,7 +1,6 @@
 //! Formatting of ages, durations and times of day.
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::{Millis, Timestamp};
+use novacron_protocol::{Millis, Timestamp, UtcTime};
 
 /// Formats a duration in its largest whole unit: `0s`, `42s`, `3m`, `5h`, `12d`.
 pub(crate) fn span(span: Millis) -> String {

@@ -7,9 +7,8 @@ use std::fmt;
 use std::io::{self, Read};
 use std::str::FromStr;
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::cluster::ClusterCounts;
-use novacron_protocol::{ByteCount, ClusterId, Digest, LogIndex, Name};
+use novacron_protocol::cluster::ClusterCounts;
+use novacron_protocol::{ByteCount, ClusterId, Digest, LogIndex, Name, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use crate::error::BackupError;

@@ -2,9 +2,8 @@
 
 use std::io::{Cursor, Read as _, Write as _};
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::cluster::ClusterCounts;
-use novacron_protocol::{ByteCount, Digest, LogIndex, Timestamp};
+use novacron_protocol::cluster::ClusterCounts;
+use novacron_protocol::{ByteCount, Digest, LogIndex, Timestamp, UtcTime};
 use proptest::prelude::*;
 
 use super::*;

@@ -31,13 +31,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
-use novacron_protocol::api::cluster::upgrade::Upgrade;
+use novacron_protocol::cluster::upgrade::Upgrade;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide,
 };
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{DesiredSet, TargetState};
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
     ClusterId, HostId, ImageId, LogIndex, MemberId, Millis, Name, ObjectId, OperationId, Timestamp,

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use novacron_protocol::api::resource::KindInfo;
+use novacron_api::resource::KindInfo;
 use novacron_protocol::limits::{CONSOLES_PER_MEMBER_MAX, IMPORTS_PER_MEMBER_MAX};
 use novacron_transport::Endpoint;
 use tokio::sync::Semaphore;
@@ -23,8 +23,7 @@ use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::secrets::Keyring;
 use crate::telemetry::Telemetry;
-use crate::telemetry::export::Exporter;
-use crate::telemetry::export::RequestCounts;
+use crate::telemetry::export::{Exporter, RequestCounts};
 use crate::telemetry::query::QueryService;
 use crate::telemetry::spans::SpanForwarder;
 

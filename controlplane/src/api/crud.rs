@@ -9,8 +9,8 @@ mod kind;
 
 use axum::handler::Handler;
 use axum::http::Method;
-use novacron_protocol::api::PREFIX;
-use novacron_protocol::api::resource::{ResourceVerb, UpdatePlan};
+use novacron_api::PREFIX;
+use novacron_api::resource::{ResourceVerb, UpdatePlan};
 use novacron_protocol::{Labels, Name};
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -9,8 +9,8 @@ use axum::http::{Method, header};
 use axum::response::{Html, IntoResponse as _, Response};
 use bytes::Bytes;
 use flate2::Compression;
+use novacron_api::ProblemCode;
 use novacron_protocol::Digest;
-use novacron_protocol::api::ProblemCode;
 use parking_lot::Mutex;
 
 use super::http::ApiError;

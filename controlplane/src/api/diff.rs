@@ -1,6 +1,6 @@
 //! Computes the field-by-field difference between two specs.
 
-use novacron_protocol::api::resource::SpecChange;
+use novacron_api::resource::SpecChange;
 use novacron_protocol::identity::secret::REDACTED;
 use novacron_protocol::vm::{ChangeEffect, VmSpec};
 use serde::Serialize;

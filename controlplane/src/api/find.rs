@@ -2,12 +2,12 @@
 
 use std::fmt::Display;
 
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::store::{DEFAULT_PROJECT, Object};
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::{HostId, Name};
 
 use super::http::extract::truncate;

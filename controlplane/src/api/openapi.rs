@@ -9,8 +9,8 @@ mod errors;
 mod normalize;
 
 use axum::http::Method;
-use novacron_protocol::api::resource::ResourceVerb;
-use novacron_protocol::api::{PREFIX, Problem};
+use novacron_api::resource::ResourceVerb;
+use novacron_api::{PREFIX, Problem};
 use novacron_protocol::limits::{IDEMPOTENCY_KEY_LEN_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use serde_json::{Value, json};
 use utoipa::OpenApi;

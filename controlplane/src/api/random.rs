@@ -1,7 +1,7 @@
 //! Generates random ids and secrets for the API.
 
 use novacron_protocol::Timestamp;
-use novacron_protocol::wire::join_token::Secret;
+use novacron_protocol::identity::secret::Secret;
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 use uuid::Uuid;

@@ -2,9 +2,10 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use novacron_api::identity::audit::{AuditPage, AuditVerification};
 use novacron_controlplane_core::audit::{AuditLog, BLOCK_RECORDS};
 use novacron_protocol::Timestamp;
-use novacron_protocol::identity::audit::{AuditPage, AuditRecord, AuditVerification, ChainLink};
+use novacron_protocol::identity::audit::{AuditRecord, ChainLink};
 
 use super::archive::{AuditArchive, AuditError};
 

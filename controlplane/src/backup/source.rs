@@ -10,10 +10,9 @@ use std::io;
 use bytes::Bytes;
 use novacron_backup::{ArchiveEntry, BackupManifest, FORMAT, ImageInclusion};
 use novacron_controlplane_core::State;
-use novacron_protocol::api::UtcTime;
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::encoding::record;
-use novacron_protocol::{ByteCount, Digest, ImageId, LogIndex, Name};
+use novacron_protocol::{ByteCount, Digest, ImageId, LogIndex, Name, UtcTime};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 

@@ -4,9 +4,9 @@
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_protocol::api::cluster::ClusterCounts;
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::cluster::ClusterCounts;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::VmStatus;
 
 pub(crate) fn counts(state: &State) -> ClusterCounts {
     let running = |vm: &&Vm| vm.display_status(&state.observed(vm)) == VmStatus::Running;

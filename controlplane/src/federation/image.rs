@@ -6,6 +6,8 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use novacron_api::blob::BLOB_QUERY_DIGESTS_MAX;
+use novacron_api::image::ImageReplicated;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::{ImageCommand, NewImage};
@@ -13,16 +15,14 @@ use novacron_controlplane_core::resources::Kind as _;
 use novacron_controlplane_core::resources::federation::peer::PeerCluster;
 use novacron_controlplane_core::resources::identity::project::Project;
 use novacron_controlplane_core::resources::image::{Image, ImageSpec};
-use novacron_protocol::api::blob::BLOB_QUERY_DIGESTS_MAX;
-use novacron_protocol::api::image::ImageReplicated;
 use novacron_protocol::federation::image::{ImageRequest, ImageResponse, ImageStep};
-use novacron_protocol::federation::wire::{FederationRequest, FederationResponse};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallRejection;
+use novacron_protocol::wire::federation::{FederationRequest, FederationResponse};
 use novacron_protocol::{ByteCount, ClusterId, Digest, ImageId, Labels, Name, OperationId};
 use novacron_transport::Body;
 

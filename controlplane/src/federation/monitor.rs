@@ -6,8 +6,8 @@ use std::time::Duration;
 use novacron_controlplane_core::resources::federation::peer::PeerClusterSpec;
 use novacron_controlplane_core::store::Store;
 use novacron_protocol::ClusterId;
-use novacron_protocol::federation::wire::{FederationRequest, FederationResponse};
 use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::federation::{FederationRequest, FederationResponse};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::links::{PeerLinkError, PeerLinks};

@@ -9,10 +9,10 @@ use novacron_controlplane_core::resources::federation::recovery::{
 };
 use novacron_controlplane_core::{Actor, Outcome};
 use novacron_protocol::federation::recovery::{PlanReport, RecoveryPlanSpec};
-use novacron_protocol::federation::wire::{FederationRequest, FederationResponse};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::CLOUD_INIT_BYTES_MAX;
 use novacron_protocol::wire::call::CallRejection;
+use novacron_protocol::wire::federation::{FederationRequest, FederationResponse};
 use novacron_protocol::{ClusterId, ObjectId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};

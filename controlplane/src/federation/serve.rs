@@ -14,10 +14,10 @@ use hyper_util::service::TowerToHyperService;
 use novacron_controlplane_core::command::PeerCommand;
 use novacron_controlplane_core::resources::federation::peer::PeerCluster;
 use novacron_protocol::federation::peer::PeerContact;
-use novacron_protocol::federation::wire::{
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::federation::{
     FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
 };
-use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{ClusterId, Digest, Name};
 use novacron_transport::pki::trust::check_contact;
 use novacron_transport::{CloseReason, IncomingCall, Session, SessionError};

@@ -14,18 +14,18 @@ use novacron_controlplane_core::resources::identity::project::Project;
 use novacron_controlplane_core::resources::scheduling::usage::DAY_S;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::state::selection::VmFilter;
-use novacron_protocol::api::host::ResourceAmounts;
-use novacron_protocol::api::metrics::alert::AlertView;
 use novacron_protocol::encoding::tagged;
-use novacron_protocol::federation::view::{
+use novacron_protocol::federation::summary::{
     AlertSummary, ClusterSummary, HostOutline, ProjectSummary, SummaryRequest, SummaryResponse,
     VmOutline,
 };
-use novacron_protocol::federation::wire::{FederationRequest, FederationResponse};
+use novacron_protocol::host::ResourceAmounts;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{SUMMARY_LIST_BYTES_MAX, SUMMARY_PAGES_MAX};
+use novacron_protocol::metrics::alert::AlertView;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallRejection;
+use novacron_protocol::wire::federation::{FederationRequest, FederationResponse};
 use novacron_protocol::{ClusterId, LogIndex, Name, Timestamp};
 use parking_lot::Mutex;
 use serde::Serialize;

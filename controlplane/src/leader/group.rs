@@ -8,16 +8,13 @@ use futures_util::StreamExt as _;
 use novacron_controlplane_core::controllers::group::{GroupController, HealthProbe, ProbeResult};
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_daemon::Clock;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::query::{
-    LabelMatcher, QueryRange, SeriesQuery, WindowFunction,
-};
-use novacron_protocol::scheduling::group::{GROUP_LABEL, InstanceGroupSpec, ScalingMetric};
+use novacron_protocol::group::{GROUP_LABEL, InstanceGroupSpec, ScalingMetric};
+use novacron_protocol::metrics::query::{LabelMatcher, QueryRange, SeriesQuery, WindowFunction};
 use novacron_protocol::vm::guest_access::{GuestBytes, GuestCommand, GuestRequest, GuestResponse};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{HostId, Name, VmId};
+use novacron_protocol::{HostId, Name, UtcTime, VmId};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

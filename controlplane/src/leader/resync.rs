@@ -15,11 +15,12 @@ use novacron_protocol::HostId;
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use novacron_protocol::storage::replica::ReplicationSide;
-use novacron_protocol::vm::{DesiredVm, VmState};
+use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{
     CallRejection, CallRequest, CallResponse, HostState, HostStateError,
 };
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{Session, SessionError};
 use tokio::sync::Semaphore;

@@ -10,7 +10,7 @@ use novacron_controlplane_core::controllers::schedule;
 use novacron_controlplane_core::{Command, State};
 use novacron_daemon::attempt::AttemptTask;
 use novacron_protocol::ObjectId;
-use novacron_protocol::backup::schedule::AttemptStatus;
+use novacron_protocol::schedule::AttemptStatus;
 use tokio::time::sleep;
 
 pub use self::action::ClusterActions;

@@ -14,11 +14,10 @@ use futures_util::future::join_all;
 use novacron_controlplane_core::command::{ClusterCommand, DecodeCommandError};
 use novacron_controlplane_core::{Envelope, Rejection, State};
 use novacron_daemon::Clock;
-use novacron_protocol::api::UtcTime;
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::encoding::record::RecordError;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{DialAddress, LogIndex, MemberId, Name, Term, Timestamp};
+use novacron_protocol::{DialAddress, LogIndex, MemberId, Name, Term, Timestamp, UtcTime};
 use novacron_transport::dns::wildcard_for;
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::{

@@ -16,8 +16,8 @@ use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
 use novacron_protocol::scheduling::cloud::{CloudCredentials, DesiredCloud};
 use novacron_protocol::storage::pool::{CephKey, DesiredPool};
-use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Digest, MemberId};
 use tokio::sync::watch;
 

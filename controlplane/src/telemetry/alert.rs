@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use novacron_controlplane_core::controllers::alert::{self, AlertEvaluator};
-use novacron_controlplane_core::resources::alert::{AlertRule, ReceiverSpec};
+use novacron_controlplane_core::resources::alert::AlertRule;
 use novacron_protocol::Timestamp;
-use novacron_protocol::api::metrics::query::QueryResult;
+use novacron_protocol::metrics::alert::ReceiverSpec;
+use novacron_protocol::metrics::query::QueryResult;
 use novacron_tsdb::query::QueryError;
 use tokio::task::JoinSet;
 

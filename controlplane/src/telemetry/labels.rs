@@ -1,7 +1,7 @@
 //! Joins stored series with the current names and labels of their VMs, hosts and members.
 
 use novacron_controlplane_core::State;
-use novacron_protocol::api::metrics::query::SeriesLabels;
+use novacron_protocol::metrics::query::SeriesLabels;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::SeriesKey;
 

@@ -14,9 +14,8 @@ use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::response::Category;
 use lettre::transport::smtp::{self, AsyncSmtpTransportBuilder};
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Tokio1Executor};
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::{Alert, ReceiverTarget};
-use novacron_protocol::{Millis, Timestamp};
+use novacron_protocol::metrics::alert::{Alert, ReceiverTarget};
+use novacron_protocol::{Millis, Timestamp, UtcTime};
 use serde_json::{Value, json};
 use standardwebhooks::{
     HEADER_WEBHOOK_ID, HEADER_WEBHOOK_SIGNATURE, HEADER_WEBHOOK_TIMESTAMP, Webhook,

@@ -10,11 +10,11 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use futures_util::future::join_all;
 use novacron_controlplane_core::State;
-use novacron_protocol::api::metrics::query::{
-    MetricInfo, QueryRange, QueryResult, SeriesLabels, SeriesQuery,
-};
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
+use novacron_protocol::metrics::query::{
+    MetricInfo, QueryRange, QueryResult, SeriesLabels, SeriesQuery,
+};
 use novacron_protocol::wire::call::CallRejection;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{

@@ -15,7 +15,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bincode::{Decode, Encode};
-use novacron_protocol::api::metrics::query::{
+use novacron_protocol::metrics::query::{
     Aggregation, QUERY_WINDOW_MS_DEFAULT, QueryRange, QueryResult, ResultSeries, SeriesLabels,
     SeriesQuery,
 };

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use novacron_protocol::backup::schedule::{AttemptResult, AttemptStatus};
+use novacron_protocol::schedule::{AttemptResult, AttemptStatus};
 use tokio::task::JoinHandle;
 
 /// An attempt in flight, or its result. Dropping it cancels the attempt.

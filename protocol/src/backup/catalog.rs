@@ -222,3 +222,32 @@ pub enum BackupState {
     Damaged,
     Deleting,
 }
+
+/// How well backups protect a VM. The first variant that applies is reported.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::Display,
+    strum::VariantArray,
+)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum CoverageStatus {
+    /// The latest backup, or the VM if it has none, is older than the recovery point objective.
+    Overdue,
+    /// The latest backup in a repository is failed or damaged.
+    Failing,
+    /// The VM has no complete backup.
+    NoBackup,
+    /// No active schedule backs the VM up.
+    Unscheduled,
+    Protected,
+}

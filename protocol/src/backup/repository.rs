@@ -4,11 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::UtcTime;
-use crate::api::operation::{OperationRef, OperationView};
-use crate::api::resource::ResourceMeta;
 use crate::identity::secret::Sealed;
-use crate::{ByteCount, Name, ObjectId};
+use crate::{Name, ObjectId};
 
 /// Where a repository is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,52 +187,4 @@ pub enum MaintenanceTask {
         #[serde(default)]
         images: bool,
     },
-}
-
-/// A backup repository, without its secrets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RepositoryView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    pub spec: RepositorySettings,
-    /// Whether the repository has been initialised or found.
-    pub ready: bool,
-    /// Whether the key was exported or imported. Otherwise only the cluster has it.
-    pub key_exported: bool,
-    /// Number of VM backups in the catalog.
-    pub backups: usize,
-    /// Size of the stored data after the last prune.
-    pub stored: Option<ByteCount>,
-    /// The running maintenance operation, then the waiting ones.
-    pub operations: Vec<OperationRef>,
-    /// The latest result of each kind of maintenance.
-    pub maintenance: Vec<MaintenanceView>,
-}
-
-/// The latest result of one kind of maintenance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct MaintenanceView {
-    /// The kind of task, such as `prune`.
-    pub task: String,
-    pub finished_at: UtcTime,
-    pub failed: bool,
-    /// A summary of the work, or the cause of the failure.
-    pub message: String,
-}
-
-/// Response to a request for maintenance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct MaintenanceAccepted {
-    pub operation: OperationView,
-}
-
-/// The exported key of a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RepositoryKeyView {
-    /// 64 hexadecimal digits.
-    pub key: String,
 }

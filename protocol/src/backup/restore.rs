@@ -3,9 +3,8 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::api::UtcTime;
 use crate::limits::{BOOT_TEST_TEXT_LEN_MAX, BOOT_TEST_TIMEOUT_MAX};
-use crate::{Millis, Name, ObjectId, OperationId};
+use crate::{Millis, Name, ObjectId, OperationId, UtcTime};
 
 /// A request to a VM's host to fill the VM's disks from a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,41 +88,6 @@ pub struct BootTestResult {
     pub at: UtcTime,
     /// `null` if the test passed.
     pub error: Option<String>,
-}
-
-/// A request to restore a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RestoreBackup {
-    pub to: RestoreDestination,
-    #[serde(default)]
-    pub start: RestoreStart,
-}
-
-/// The VM that receives a backup's data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub enum RestoreDestination {
-    /// Replaces disks of the VM that was backed up. The VM must be stopped, and keeps its spec.
-    InPlace {
-        /// The disks to replace. The default is all disks, the UEFI variables and the TPM state.
-        #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(max_items = 17))]
-        disks: Vec<Name>,
-    },
-    /// Creates a VM with the spec in the backup.
-    NewVm {
-        name: Name,
-        /// Name of the VM's host. By default, the scheduler chooses one.
-        #[serde(default)]
-        host: Option<Name>,
-        /// Whether the VM gets the id, MAC addresses and user-data of the original, which must not
-        /// exist in this cluster.
-        #[serde(default)]
-        keep_identity: bool,
-    },
 }
 
 /// When a restored VM starts.

@@ -20,7 +20,7 @@ pub enum ImageStep {
     /// Looks for `image`, and checks whether it could be registered as `name`.
     Find { image: ImageId, name: Name },
     /// Asks which blobs the responding member lacks, among at most
-    /// [`crate::api::blob::BLOB_QUERY_DIGESTS_MAX`].
+    /// the API's `BLOB_QUERY_DIGESTS_MAX`.
     ListMissing(Vec<Digest>),
     /// Stores the blob whose zstd frames follow as the request's body.
     Store(Digest),

@@ -6,10 +6,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Name;
 use crate::limits::MAPPINGS_MAX;
 use crate::types::repr::serde_as_text;
-use crate::vm::{LocalName, Nic, VmSpec};
+use crate::vm::{Nic, VmSpec};
+use crate::{LocalName, Name};
 
 /// The name under which a NIC that names no network is mapped.
 const DEFAULT_NETWORK: &str = "default";

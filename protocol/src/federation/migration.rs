@@ -144,14 +144,6 @@ impl ClusterMigrationPhase {
     }
 }
 
-/// Request body of `POST /vms/{vm}/migration/resolve`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ResolveMigration {
-    pub owner: MigrationOwner,
-}
-
 /// The cluster that an operator declares to be the owner of a migrating VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -5,17 +5,16 @@ use std::collections::BTreeSet;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::api::common::time::UtcTime;
-use crate::api::resource::ResourceMeta;
 use crate::encoding::codec;
 use crate::identity::pki::TrustBundle;
-use crate::wire::join_token::Secret;
-use crate::{ClusterId, DialAddress, Digest, Millis, Name, TokenId};
+use crate::identity::secret::Secret;
+use crate::{ClusterId, DialAddress, Digest, Name, TokenId};
+
+/// The role of a peer unless another is chosen.
+pub const DEFAULT_PEER_ROLE: &str = "operator";
 
 /// The value of the `cluster` parameter that asks for global placement. No peer has this name.
 pub const AUTO_CLUSTER: &str = "auto";
-/// The role of a peer unless another is chosen.
-pub const DEFAULT_PEER_ROLE: &str = "operator";
 
 /// What another cluster needs to reach and authenticate a cluster. It contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
@@ -59,85 +58,7 @@ pub struct PeerGrant {
     pub accept_migrations: bool,
 }
 
-/// The spec in `POST /peers`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct AddPeer {
-    /// A peer token from the other cluster.
-    #[cfg_attr(feature = "openapi", schema(max_length = 4096))]
-    pub token: String,
-    /// The projects of this cluster in which the peer may act.
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
-    pub projects: BTreeSet<Name>,
-    /// The role that the peer and its users cannot exceed in those projects.
-    #[serde(default = "default_role")]
-    pub role: Name,
-    /// Whether the peer may migrate VMs here. Its hosts then talk to libvirt on this cluster's
-    /// hosts, so allow it only for a peer that you would trust with root on them.
-    #[serde(default)]
-    pub accept_migrations: bool,
-}
-
-impl std::fmt::Debug for AddPeer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("AddPeer").field("projects", &self.projects).finish_non_exhaustive()
-    }
-}
-
-/// A peer cluster, and the responding member's link to it. The id is the peer's cluster id.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PeerView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ClusterId>,
-    pub spec: PeerGrant,
-    /// QUIC addresses of the peer's members.
-    pub addresses: Vec<String>,
-    /// Whether the peer answered the latest check.
-    pub reachable: bool,
-    /// Round-trip time in milliseconds, while the peer is reachable.
-    pub rtt_ms: Option<f64>,
-    /// When the peer last answered, since the responding member started.
-    pub last_seen: Option<UtcTime>,
-    /// Why the latest check failed.
-    pub error: Option<String>,
-}
-
-/// The spec in `POST /peer-tokens`. The token's name becomes the name of the peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CreatePeerToken {
-    /// The projects of this cluster in which the peer may act.
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
-    pub projects: BTreeSet<Name>,
-    /// The role that the peer and its users cannot exceed in those projects.
-    #[serde(default = "default_role")]
-    pub role: Name,
-    /// Whether the peer may migrate VMs here. Its hosts then talk to libvirt on this cluster's
-    /// hosts, so allow it only for a peer that you would trust with root on them.
-    #[serde(default)]
-    pub accept_migrations: bool,
-    /// Lifetime of the token in milliseconds, 1 s to 30 days.
-    #[serde(default = "default_ttl")]
-    pub ttl_ms: Millis,
-}
-
-/// An unused peer token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PeerTokenView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<TokenId>,
-    pub grant: PeerGrant,
-    pub expires_at: UtcTime,
-}
-
-fn default_role() -> Name {
+/// Returns the role of a peer unless another is chosen.
+pub fn default_role() -> Name {
     DEFAULT_PEER_ROLE.parse().expect("the constant is a valid name")
-}
-
-const fn default_ttl() -> Millis {
-    Millis(3_600 * 1_000)
 }

@@ -2,28 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::UtcTime;
-use crate::api::host::HostRef;
-use crate::api::resource::ResourceMeta;
-use crate::identity::project::QuotaUsage;
-use crate::scheduling::cost::CostEstimate;
-use crate::{Name, ObjectId};
-
-/// Room for a future VM of the same name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ReservationView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    /// `null` if the host has been removed.
-    pub host: Option<HostRef>,
-    /// What the reservation adds to the project's quota usage.
-    pub usage: QuotaUsage,
-    /// The VM's price on that host; `null` unless its host group has prices.
-    pub cost: Option<CostEstimate>,
-    pub expires_at: UtcTime,
-}
-
 /// The criterion that decides between the clusters that can take a VM.
 #[derive(
     Debug,
@@ -47,34 +25,4 @@ pub enum ClusterPreference {
     Capacity,
     Cost,
     Latency,
-}
-
-/// Response to `POST /federation/placements`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct GlobalPlacement {
-    /// The chosen cluster; `null` in a dry run if no cluster can take the VM.
-    pub cluster: Option<Name>,
-    /// The reservation in that cluster; `null` in a dry run.
-    pub reservation: Option<ReservationView>,
-    /// Every cluster that was considered, best first.
-    pub clusters: Vec<ClusterEvaluation>,
-}
-
-/// How well one cluster suits a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ClusterEvaluation {
-    pub cluster: Name,
-    /// Why the cluster cannot take the VM; `null` if it can.
-    pub refusal: Option<String>,
-    /// From 0 to 1000; `null` if the cluster cannot take the VM or the caller may not read hosts.
-    pub score: Option<u32>,
-    /// The host that the cluster would choose.
-    pub host: Option<Name>,
-    /// The free share of the cluster's CPUs or memory, whichever is smaller, from 0 to 1000.
-    pub free_permille: Option<u32>,
-    pub cost: Option<CostEstimate>,
-    /// Round-trip time from the responding member.
-    pub rtt_ms: Option<u64>,
 }

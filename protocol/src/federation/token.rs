@@ -8,8 +8,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bincode::{Decode, Encode};
 
 use crate::encoding::codec;
+use crate::identity::secret::Secret;
 use crate::limits::{HELLO_BYTES_MAX, MEMBERS_MAX};
-use crate::wire::join_token::Secret;
 use crate::{ClusterId, DialAddress, TokenId};
 
 const PREFIX: &str = "novacron-peer1.";

@@ -5,10 +5,9 @@ use std::net::IpAddr;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::api::common::time::UtcTime;
 use crate::encoding::codec;
 use crate::limits::AUDIT_TEXT_BYTES_MAX;
-use crate::{Digest, Name, RequestId, UserId};
+use crate::{Digest, Name, RequestId, UserId, UtcTime};
 
 /// The API request that caused a command or a refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -164,25 +163,4 @@ impl ChainLink {
             Ok(record.link())
         }
     }
-}
-
-/// A page of audit records, newest first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct AuditPage {
-    pub items: Vec<AuditRecord>,
-    /// Value of the `before` parameter for the next page; `null` once the search is complete.
-    pub next_before: Option<u64>,
-}
-
-/// The result of verifying a copy of the audit log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct AuditVerification {
-    /// The position before the oldest record.
-    pub anchor: ChainLink,
-    /// The position of the newest record.
-    pub head: ChainLink,
-    /// The first defect found; `null` if the copy is intact.
-    pub problem: Option<String>,
 }

@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Digest, Name};
+use crate::Digest;
 
 /// Number of CAs that a trust bundle remembers. A chain from the newest to the oldest must stay
 /// within webpki's limit of six intermediate certificates.
@@ -141,31 +141,4 @@ pub struct TrustStatus {
     pub newest: Digest,
     /// Generation of the CA that issued the node's certificate.
     pub issuer: u32,
-}
-
-/// Request body of `POST /cluster/rotate-ca`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RotateCa {
-    /// Require a rejoin token from hosts that miss the rotation. Use this if the CA key was stolen.
-    #[serde(default)]
-    pub strict: bool,
-}
-
-/// The cluster CA and the progress of its rotation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CaView {
-    /// Number of the newest CA, counting from 1.
-    pub generation: u32,
-    pub phase: CaPhase,
-    /// The trusted root certificates as PEM, newest first.
-    pub ca_pem: String,
-    /// Nodes that have not completed the phase, such as `member m2`, as seen by the responding
-    /// member. Empty without permission to read keys.
-    pub waiting_for: Vec<String>,
-    /// Hosts that missed a rotation and may re-enrol with their old certificate. Empty without
-    /// permission to read keys.
-    pub absent_hosts: Vec<Name>,
 }

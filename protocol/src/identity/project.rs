@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::ResourceMeta;
-use crate::{ByteCount, Name, ObjectId};
+use crate::{ByteCount, Name};
 
 /// Name of the project that always exists, and that requests use unless they name another.
 pub const DEFAULT_PROJECT: &str = "default";
@@ -55,14 +54,4 @@ pub struct QuotaUsage {
     pub memory: ByteCount,
     /// Virtual size of all VM disks and volumes.
     pub disk: ByteCount,
-}
-
-/// A project and its current usage.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ProjectView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    pub spec: ProjectSpec,
-    pub usage: QuotaUsage,
 }

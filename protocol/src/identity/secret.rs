@@ -5,9 +5,7 @@ use std::fmt;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::api::UtcTime;
-use crate::api::resource::ResourceMeta;
-use crate::{Digest, ObjectId};
+use crate::Digest;
 
 /// Replaces a write-only value in API responses. In an update, it keeps the stored value.
 pub const REDACTED: &str = "<redacted>";
@@ -46,57 +44,20 @@ impl fmt::Debug for SymmetricKey {
     }
 }
 
-/// The content of a secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SecretValue {
-    /// At most 65,536 bytes of text. It reads as `<redacted>`, which in an update keeps the value.
-    #[cfg_attr(feature = "openapi", schema(max_length = 65536))]
-    pub value: String,
-}
+/// 32 random bytes that prove possession of a token. Never printed by `Debug`.
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Secret(pub [u8; 32]);
 
-impl fmt::Debug for SecretValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretValue(..)")
+impl Secret {
+    /// Returns the hash of this join token secret. The cluster stores only the hash. A salt or slow
+    /// hash is unnecessary, because the secret has 256 random bits.
+    pub fn digest(&self) -> Digest {
+        Digest::of(&self.0)
     }
 }
 
-/// A secret, with its value redacted.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SecretView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    pub spec: SecretValue,
-}
-
-/// The decrypted user-data of a VM.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct UserDataView {
-    /// Null if the VM has none.
-    pub user_data: Option<String>,
-}
-
-/// The cluster's data keys.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct KeyringView {
-    /// Oldest first. The last key encrypts new values; the others remain until a rotation ends.
-    pub keys: Vec<DataKeyView>,
-}
-
-/// A data key, without its key material.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct DataKeyView {
-    pub id: u32,
-    pub created_at: UtcTime,
-    /// The root key that wraps this key: `file:FINGERPRINT` or `vault:VERSION`.
-    pub root: String,
-    /// Number of stored values that this key encrypts.
-    pub values: usize,
-    /// Whether the responding member has unwrapped this key and can use it.
-    pub unlocked: bool,
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
 }

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::address::Cidr;
+use super::hostname::GuestHostname;
+use super::mac::MacAddress;
 use super::spec::{ForwardProtocol, NetworkLink};
-use crate::vm::{GuestHostname, MacAddress};
 use crate::{Name, ObjectId};
 
 /// The connection of one NIC to a managed network. It stays the same on every host.
@@ -44,7 +45,7 @@ pub struct StaticConfig {
 }
 
 /// A network that a host must set up. Its local ports are in
-/// [`DesiredVm::ports`](crate::vm::DesiredVm::ports).
+/// [`DesiredVm::ports`](crate::wire::desired::DesiredVm::ports).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredNetwork {
     pub id: ObjectId,

@@ -8,7 +8,6 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::address::Cidr;
-use crate::api::resource::ResourceMeta;
 use crate::encoding::tagged;
 use crate::limits::SECURITY_RULES_MAX;
 use crate::{Labels, Name, ObjectId, VmId};
@@ -182,19 +181,6 @@ impl fmt::Display for SecurityRule {
             (None, None) => Ok(()),
         }
     }
-}
-
-/// A security group and the VMs to which it applies.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SecurityGroupView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    pub spec: SecurityGroupSpec,
-    /// Number of selected VMs.
-    pub vms: u32,
-    /// Reasons why the group is not fully in force.
-    pub warnings: Vec<String>,
 }
 
 /// The security groups of one host's VMs, including those that are migrating to it.

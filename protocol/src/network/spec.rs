@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use strum::Display;
 
 use super::address::{AddressRange, Cidr, offset};
+use super::hostname::GuestHostname;
 use crate::limits::{
     DNS_SERVERS_MAX, INTERFACE_NAME_LEN_MAX, MTU_MAX, MTU_MIN, NAME_LEN_MAX, NETWORK_LIST_MAX,
     VLAN_MAX,
 };
-use crate::vm::{GuestHostname, LocalName, SpecError};
-use crate::{Labels, Name};
+use crate::{Labels, LocalName, Name, SpecError};
 
 /// The unspecified, loopback, link-local and multicast prefixes (RFC 6890).
 const SPECIAL_PREFIXES: [&str; 7] =

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cost::{CostEstimate, Money, Prices};
 use crate::identity::secret::Sealed;
-use crate::vm::LocalName;
-use crate::{ByteCount, ImageId, Name, VcpuCount};
+use crate::{ByteCount, ImageId, LocalName, Name, VcpuCount};
 
 /// Maximum number of instance types, of images, of projects and of stray instances in
 /// a [`CloudOffer`].
@@ -125,15 +124,6 @@ pub struct SecretRef {
     pub name: Name,
 }
 
-/// Request body of `PUT /hosts/{host}/credentials`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SetCredentials {
-    /// The secret to send to the host's agent; `null` withdraws the credentials.
-    pub secret: Option<SecretRef>,
-}
-
 /// The text of the secret that gives access to a cloud account. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloudCredentials(pub String);
@@ -153,13 +143,6 @@ pub struct DesiredCloud {
     pub sealed: Option<(Name, Sealed)>,
     /// The names of the images of the host's VMs.
     pub images: BTreeMap<ImageId, Name>,
-}
-
-/// Response of `GET /cost-estimate`: the prices of one size of VM, cheapest first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CostComparison {
-    pub items: Vec<CostOption>,
 }
 
 /// The price of a VM in one host group or on one cloud host.

@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::UtcTime;
 use crate::types::repr::serde_as_text;
 use crate::{ByteCount, Name, VcpuCount};
 
@@ -147,17 +146,6 @@ impl fmt::Display for CostEstimate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} per hour, {} per month", self.hourly, self.monthly)
     }
-}
-
-/// Response of `GET /usage`: the resources that projects reserved in a period.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct UsageReport {
-    /// Start of the first day of the period.
-    pub from: UtcTime,
-    /// End of the last day of the period, or the current time if that is earlier.
-    pub to: UtcTime,
-    pub items: Vec<ProjectUsageTotals>,
 }
 
 /// The usage of one project, including that of VMs that have since been deleted.

@@ -3,12 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::cost::{PowerModel, Prices};
-use crate::api::host::ResourceAmounts;
-use crate::api::resource::ResourceMeta;
+use crate::Labels;
 use crate::limits::{
     CPU_OVERCOMMIT_PERCENT_MAX, MEMORY_OVERCOMMIT_PERCENT_MAX, OVERCOMMIT_PERCENT_MIN,
 };
-use crate::{Labels, ObjectId};
 
 /// The settings of a host group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,18 +48,4 @@ impl HostGroupSpec {
             Some((format!("{resource}_overcommit_percent"), message))
         })
     }
-}
-
-/// A host group and the totals of its hosts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct HostGroupView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    pub spec: HostGroupSpec,
-    /// Number of hosts in the group.
-    pub hosts: u32,
-    /// Resources that the scheduler may allocate, including overcommit.
-    pub capacity: ResourceAmounts,
-    pub allocated: ResourceAmounts,
 }

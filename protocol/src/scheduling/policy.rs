@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ObjectId;
-use crate::api::resource::ResourceMeta;
 use crate::limits::WEIGHT_MAX;
 
 /// Name of the policy of VMs that name none.
@@ -90,13 +88,4 @@ impl SchedulingPolicySpec {
         let (name, weight) = self.weights.named().into_iter().find(|(_, it)| *it > WEIGHT_MAX)?;
         Some((format!("weights/{name}"), format!("must be 0 to {WEIGHT_MAX}, not {weight}")))
     }
-}
-
-/// A scheduling policy. It replaces a built-in policy of the same name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SchedulingPolicyView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    pub spec: SchedulingPolicySpec,
 }

@@ -5,9 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::host::HostRef;
-use crate::api::vm::VmRef;
-use crate::{Bitrate, ByteCount, HostId, Millis, Timestamp, VmId};
+use crate::{Bitrate, ByteCount, HostId, HostRef, Millis, Timestamp, VmId, VmRef};
 
 /// Maximum number of migrations in one plan.
 pub const PLAN_MOVES_MAX: usize = 256;
@@ -248,32 +246,6 @@ impl RebalancePlan {
     pub fn reviewed(&self) -> Vec<ReviewedMove> {
         self.moves.iter().map(|it| ReviewedMove { vm: it.vm.id, to: it.to.id }).collect()
     }
-}
-
-/// Request body of `POST /rebalancer/apply`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ApplyRebalance {
-    /// If set, the request fails unless the current plan has exactly these moves.
-    pub moves: Option<Vec<ReviewedMove>>,
-}
-
-/// The settings and activity of the rebalancer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RebalancerView {
-    pub settings: RebalancerSettings,
-    /// The moves of the plan in progress that have started, in order.
-    pub started: Vec<PlannedMove>,
-    /// Its remaining moves.
-    pub queued: Vec<PlannedMove>,
-    /// Why the latest plan ended early, if it did.
-    pub stopped_because: Option<String>,
-    /// What remains of `moves_per_hour`.
-    pub moves_left: u32,
-    /// What remains of `bytes_per_hour`.
-    pub bytes_left: ByteCount,
 }
 
 #[cfg(test)]

@@ -60,15 +60,3 @@ pub struct MoveDisks {
     /// The disk to move: the name of a data disk, or `root`. By default, all disks move.
     pub disk: Option<Name>,
 }
-
-/// Request body of `POST /volumes/{volume}/move`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct MoveVolume {
-    /// The destination pool; `null` for the host's default disk location.
-    pub pool: Option<Name>,
-    /// Id or name of the host that copies the volume, and stores it if `pool` is not shared. The
-    /// default is the volume's host.
-    pub host: Option<String>,
-}

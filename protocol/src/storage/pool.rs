@@ -10,12 +10,9 @@ use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::host::HostRef;
-use crate::api::resource::ResourceMeta;
 use crate::encoding::tagged::is_default;
 use crate::identity::secret::Sealed;
-use crate::vm::{DiskCache, LocalName};
-use crate::{ByteCount, Labels, Name, ObjectId, VmId};
+use crate::{ByteCount, Labels, LocalName, Name, ObjectId, VmId};
 
 /// Where a pool stores disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -334,36 +331,6 @@ impl PoolReport {
     }
 }
 
-/// A storage pool, without its key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct StoragePoolView {
-    #[serde(flatten)]
-    pub meta: ResourceMeta<ObjectId>,
-    pub spec: PoolSettings,
-    pub state: PoolState,
-    /// Whether the storage keeps a second host from writing to a disk.
-    pub fences: bool,
-    /// Space for disks. For a local directory, this is the sum over its hosts.
-    pub capacity: ByteCount,
-    /// Total virtual size of the pool's disks and volumes.
-    pub allocated: ByteCount,
-    /// Unused space in the storage of a shared pool.
-    pub free: Option<ByteCount>,
-    /// Number of VMs with a disk in the pool.
-    pub vms: usize,
-    /// Number of deleted VMs whose disks are yet to be removed.
-    pub pending_removals: usize,
-    /// The host that measures a shared pool and manages its volumes.
-    pub manager: Option<HostRef>,
-    /// Number of connected hosts that have the pool.
-    pub hosts: usize,
-    /// Number of those that can use it.
-    pub hosts_ready: usize,
-    /// The first 100 connected hosts that cannot use the pool.
-    pub problems: Vec<PoolProblem>,
-}
-
 /// The health of a pool over all of its connected hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
@@ -381,13 +348,23 @@ pub enum PoolState {
     Unavailable,
 }
 
-/// Why one host cannot use a pool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// QEMU cache mode of a disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PoolProblem {
-    pub host: HostRef,
-    pub health: PoolHealth,
-    pub message: String,
+#[derive(strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum DiskCache {
+    /// The mode of the disk's pool. If the pool sets none, `none` for a file that allows direct I/O,
+    /// and `writeback` for other disks and in hardware version 1.
+    #[default]
+    Auto,
+    Writeback,
+    None,
+    Writethrough,
+    Directsync,
+    /// Ignores the guest's flushes. Use only for disposable disks.
+    Unsafe,
 }
 
 #[cfg(test)]
@@ -397,7 +374,7 @@ mod tests {
     use super::*;
     use crate::encoding::codec;
     use crate::limits::{DESIRED_POOLS_BYTES_MAX, DISK_REMOVALS_MAX, DISKS_MAX, POOLS_MAX};
-    use crate::vm::DesiredSet;
+    use crate::wire::desired::DesiredSet;
 
     fn rbd(monitor: &str) -> PoolBackend {
         let name: LocalName = "x".repeat(63).parse().unwrap();

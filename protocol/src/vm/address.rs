@@ -8,9 +8,9 @@ use std::ops::RangeInclusive;
 
 use super::device::{CdDrive, DiskBus, Nic};
 use super::platform::{Chipset, ScsiController};
-use super::spec::{SpecError, VmSpec};
-use crate::ByteCount;
+use super::spec::VmSpec;
 use crate::limits::{DRIVE_SLOT_MAX, PCI_SLOT_MAX};
+use crate::{ByteCount, SpecError};
 
 /// libvirt rounds memory up to this unit.
 const MEMORY_UNIT: ByteCount = ByteCount::mib(1);

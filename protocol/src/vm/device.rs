@@ -1,62 +1,13 @@
 //! Virtual hardware of a VM: firmware, display, disks and NICs.
 
-use std::fmt;
 use std::net::IpAddr;
-use std::str::FromStr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{DISK_SERIAL_LEN_MAX, INTERFACE_NAME_LEN_MAX, NAME_LEN_MAX, VLAN_MAX};
-use crate::types::repr::serde_as_text;
-use crate::{ByteCount, Digest, ImageId, Name, VmId, VolumeId};
-
-/// Name of a host-defined object such as a bridge, libvirt network or CPU model: 1 to 63 letters,
-/// digits, `.`, `_` and `-`, starting with a letter or digit.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"))]
-pub struct LocalName(Arc<str>);
-
-/// Error parsing a [`LocalName`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "must have 1 to {NAME_LEN_MAX} letters, digits, `.`, `_` or `-`, a letter or digit first, not {0:?}"
-)]
-pub struct LocalNameError(String);
-
-impl LocalName {
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl TryFrom<String> for LocalName {
-    type Error = LocalNameError;
-
-    fn try_from(text: String) -> Result<Self, LocalNameError> {
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
-        let begins = text.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
-        match begins && text.len() <= NAME_LEN_MAX && text.bytes().all(plain) {
-            true => Ok(Self(text.into())),
-            false => Err(LocalNameError(text.chars().take(NAME_LEN_MAX + 1).collect())),
-        }
-    }
-}
-
-impl FromStr for LocalName {
-    type Err = LocalNameError;
-
-    fn from_str(text: &str) -> Result<Self, LocalNameError> {
-        text.to_owned().try_into()
-    }
-}
-
-impl fmt::Display for LocalName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
-    }
-}
+use crate::limits::{DISK_SERIAL_LEN_MAX, INTERFACE_NAME_LEN_MAX, VLAN_MAX};
+use crate::network::mac::MacAddress;
+use crate::storage::pool::DiskCache;
+use crate::{ByteCount, ImageId, LocalName, Name, VmId, VolumeId};
 
 /// Boot firmware of a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,25 +63,6 @@ impl DiskBus {
             Self::Ide => "hd",
         }
     }
-}
-
-/// QEMU cache mode of a disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::EnumString, strum::IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
-pub enum DiskCache {
-    /// The mode of the disk's pool. If the pool sets none, `none` for a file that allows direct I/O,
-    /// and `writeback` for other disks and in hardware version 1.
-    #[default]
-    Auto,
-    Writeback,
-    None,
-    Writethrough,
-    Directsync,
-    /// Ignores the guest's flushes. Use only for disposable disks.
-    Unsafe,
 }
 
 /// Limits on the sum of a disk's reads and writes.
@@ -338,85 +270,6 @@ impl Nic {
         }
     }
 }
-
-/// A unicast MAC address such as `52:54:00:12:34:56`. The prefix `fe` is reserved by libvirt.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(
-    feature = "openapi",
-    derive(utoipa::ToSchema),
-    schema(value_type = String, example = "52:54:00:12:34:56")
-)]
-pub struct MacAddress([u8; 6]);
-
-/// Error parsing a [`MacAddress`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("must be a unicast MAC address such as 52:54:00:12:34:56, not {0:?}")]
-pub struct MacAddressError(String);
-
-impl MacAddress {
-    /// Derives the default MAC address of NIC `index` of `vm`. It is stable and locally
-    /// administered (IEEE 802). With 40 hashed bits, the chance of a collision among 50,000 VMs is
-    /// 1 in 900.
-    pub fn for_nic(vm: VmId, index: usize) -> Self {
-        let mut seed = vm.as_bytes().to_vec();
-        seed.extend((index as u64).to_le_bytes());
-        let [first, second, third, fourth, fifth, ..] = Digest::of(&seed).0;
-        Self([LOCAL_PREFIX, first, second, third, fourth, fifth])
-    }
-
-    pub const fn octets(self) -> [u8; 6] {
-        self.0
-    }
-
-    fn from_bytes(bytes: [u8; 6]) -> Result<Self, MacAddressError> {
-        let address = Self(bytes);
-        let is_multicast = bytes[0] & MULTICAST_BIT != 0;
-        match is_multicast || bytes[0] == TAP_PREFIX || bytes == [0; 6] {
-            true => Err(MacAddressError(address.to_string())),
-            false => Ok(address),
-        }
-    }
-}
-
-const MULTICAST_BIT: u8 = 0b01;
-/// First byte of generated MAC addresses, as in QEMU. It has the locally administered bit set.
-const LOCAL_PREFIX: u8 = 0x52;
-/// First byte of the MAC addresses that libvirt assigns to host-side tap devices.
-const TAP_PREFIX: u8 = 0xfe;
-
-impl FromStr for MacAddress {
-    type Err = MacAddressError;
-
-    fn from_str(text: &str) -> Result<Self, MacAddressError> {
-        let invalid = || MacAddressError(text.chars().take(32).collect());
-        let mut bytes = [0; 6];
-        let mut pairs = text.split(':');
-        for byte in &mut bytes {
-            let pair = pairs.next().ok_or_else(invalid)?;
-            let is_pair = pair.len() == 2 && pair.bytes().all(|b| b.is_ascii_hexdigit());
-            *byte = u8::from_str_radix(pair, 16).ok().filter(|_| is_pair).ok_or_else(invalid)?;
-        }
-        if pairs.next().is_some() {
-            return Err(invalid());
-        }
-        Self::from_bytes(bytes)
-    }
-}
-
-impl fmt::Display for MacAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, e, g] = self.0;
-        f.pad(&format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}"))
-    }
-}
-
-impl fmt::Debug for MacAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-serde_as_text!(MacAddress);
 
 #[cfg(test)]
 mod tests {

@@ -16,8 +16,7 @@
 
 use std::time::Duration;
 
-use crate::Name;
-use crate::vm::{DesiredSet, DesiredVm, HaPolicy, OnDisconnect, VmSpec};
+use crate::vm::{OnDisconnect, VmSpec};
 
 /// Duration of a host's lease to run high-availability VMs. It is long enough to outlast a Raft
 /// election and a few lost packets. It is short enough that the VMs of a failed host restart
@@ -60,21 +59,5 @@ impl VmSpec {
     /// expires, unless [`DesiredSet::is_fenced_by_storage`].
     pub fn needs_lease(&self) -> bool {
         self.ha.fails_over() || self.on_disconnect == OnDisconnect::Fence
-    }
-}
-
-impl DesiredSet {
-    /// Whether `vm` may keep running without a lease, because the pools of all its disks admit
-    /// only one writer.
-    pub fn is_fenced_by_storage(&self, vm: &DesiredVm) -> bool {
-        let fences = |name: &Option<Name>| {
-            self.pools.iter().any(|pool| pool.fences && Some(&pool.name) == name.as_ref())
-        };
-        let root = vm.boot_disk().map(|_| &vm.spec.root.pool);
-        let mut pools = vm.spec.disks.iter().map(|disk| &disk.pool).chain(root).peekable();
-        vm.spec.ha == HaPolicy::Restart
-            && vm.spec.on_disconnect == OnDisconnect::Keep
-            && pools.peek().is_some()
-            && pools.all(fences)
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::device::LocalName;
+use crate::LocalName;
 use crate::encoding::tagged::is_default;
 
 /// Values of `cpu_model` that name a libvirt CPU mode, which derives the CPU from the host's.

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use super::device::{DiskBus, DisplayKind, LocalName, NicModel};
+use super::device::{DiskBus, DisplayKind, NicModel};
+use crate::LocalName;
 
 /// The kind of guest operating system, which selects defaults for the virtual hardware.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]

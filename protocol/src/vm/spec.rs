@@ -4,8 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cloud_init::CloudInit;
 use super::device::{
-    CdDrive, DataDisk, DiskBus, DiskCache, DiskOptions, DisplayKind, Firmware, LocalName, Nic,
-    NicModel, serial_of,
+    CdDrive, DataDisk, DiskBus, DiskOptions, DisplayKind, Firmware, Nic, NicModel, serial_of,
 };
 use super::platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
@@ -22,8 +21,9 @@ use crate::limits::{
 use crate::scheduling::cloud::CloudPolicy;
 use crate::scheduling::dedicated::DedicatedResources;
 use crate::scheduling::rules::PlacementRules;
+use crate::storage::pool::DiskCache;
 use crate::storage::replica::ReplicationInterval;
-use crate::{ByteCount, ImageId, Labels, Millis, VcpuCount};
+use crate::{ByteCount, ImageId, Labels, LocalName, Millis, SpecError, VcpuCount};
 
 sparse_struct! {
     defaults = VmSpec::new(VcpuCount(0), ByteCount::ZERO, None);
@@ -181,14 +181,6 @@ fn disk_then_cdrom() -> Vec<BootDevice> {
 
 fn one_nic() -> Vec<Nic> {
     vec![Nic::default()]
-}
-
-/// A validation error of one spec field.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SpecError {
-    /// Path of the field, such as `networks/0/vlan`.
-    pub field: String,
-    pub message: String,
 }
 
 /// When a change to a spec field takes effect.

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
+use super::desired::ObservedVm;
+use super::signed::SignedDesiredSet;
 use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
@@ -18,7 +20,7 @@ use crate::network::{NetworkHealth, NetworkReport};
 use crate::scheduling::cloud::{CloudOffer, OFFER_ENTRIES_MAX};
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
-use crate::vm::{LocalOverride, ObservedVm, SignedDesiredSet};
+use crate::vm::LocalOverride;
 use crate::wire::join::MemberAddress;
 use crate::wire::site_link::{LinkDemand, LinkGrant};
 use crate::wire::telemetry::trace::VmTrace;
@@ -248,10 +250,12 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::LocalName;
     use crate::host::{HostCapacity, HostPlatform, PoolCapacity};
     use crate::storage::volume::Volume;
-    use crate::vm::{DesiredSet, LocalName, VmState};
+    use crate::vm::VmState;
     use crate::wire::call::HostState;
+    use crate::wire::desired::DesiredSet;
     use crate::{ByteCount, VolumeId};
     use uuid::Uuid;
 

@@ -8,21 +8,22 @@ use std::net::SocketAddr;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::desired::DesiredSet;
 use crate::backup::catalog::{BackupProgress, BackupReport};
 use crate::backup::files::{BackupFileRequest, FileReply};
 use crate::backup::maintenance::{StepRequest, StepStatus};
-use crate::backup::schedule::RunReport;
 use crate::host::HostInventory;
 use crate::identity::pki::{TrustBundle, TrustStatus};
 use crate::identity::secret::SymmetricKey;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
+use crate::schedule::RunReport;
 use crate::storage::export::ExportFile;
 use crate::storage::replica::{ReplicaFile, ReplicaVersion};
 use crate::storage::volume::VolumeRequest;
 use crate::vm::guest_access::{GuestRequest, GuestResponse};
 use crate::vm::unmanaged::UnmanagedDomain;
-use crate::vm::{ConsoleKind, DesiredSet, GuestIdentity, VmSnapshot, VmState};
+use crate::vm::{ConsoleKind, GuestIdentity, VmSnapshot, VmState};
 use crate::wire::agent::{FromAgentError, check_inventory};
 use crate::wire::telemetry::{TelemetryRequest, TelemetryResponse};
 use crate::{
@@ -174,9 +175,9 @@ pub enum CallRequest {
     /// Asks a member or an agent to take a step of an upgrade. Only members may ask.
     Upgrade(Box<super::upgrade::NodeRequest>),
     /// Asks a node to apply the fault of a failure drill. Only members may ask.
-    InjectFault(crate::api::cluster::drill::NodeFault),
+    InjectFault(super::fault::NodeFault),
     /// A request to a member of a peer cluster.
-    Federation(Box<crate::federation::wire::FederationRequest>),
+    Federation(Box<super::federation::FederationRequest>),
     /// Asks a member to migrate a VM away from the calling host, which is shutting down. The response
     /// is `Done` once the migration has been accepted.
     Evacuate { vm: VmId },
@@ -268,7 +269,7 @@ pub enum CallResponse {
     /// The response to [`CallRequest::Upgrade`].
     Upgrade(Box<super::upgrade::NodeReport>),
     /// The response to [`CallRequest::Federation`].
-    Federation(Box<crate::federation::wire::FederationResponse>),
+    Federation(Box<super::federation::FederationResponse>),
     /// Digests of a member's state after the given log entries, oldest first.
     StateDigests(Vec<(LogIndex, Digest)>),
 }

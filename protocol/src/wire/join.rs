@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::federation::peer::{PeerContact, PeeringRequest};
 use crate::identity::pki::TrustBundle;
-use crate::wire::join_token::{JoinRole, Secret};
+use crate::identity::secret::Secret;
+use crate::wire::join_token::JoinRole;
 use crate::{ClusterId, DialAddress, HostId, MemberId, Name, TokenId};
 
 /// The request of a node that has no valid certificate.

@@ -13,8 +13,9 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::codec;
+use crate::identity::secret::Secret;
 use crate::limits::{HELLO_BYTES_MAX, MEMBERS_MAX};
-use crate::{ClusterId, DialAddress, Digest, TokenId};
+use crate::{ClusterId, DialAddress, TokenId};
 
 const PREFIX: &str = "novacron1.";
 
@@ -25,24 +26,6 @@ const PREFIX: &str = "novacron1.";
 pub enum JoinRole {
     Host,
     Member,
-}
-
-/// 32 random bytes that prove possession of a token. Never printed by `Debug`.
-#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub struct Secret(pub [u8; 32]);
-
-impl Secret {
-    /// Returns the hash of this join token secret. The cluster stores only the hash. A salt or slow
-    /// hash is unnecessary, because the secret has 256 random bits.
-    pub fn digest(&self) -> Digest {
-        Digest::of(&self.0)
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
-    }
 }
 
 /// A decoded join token, including its secret.

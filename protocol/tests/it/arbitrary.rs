@@ -4,29 +4,34 @@ use std::net::{IpAddr, SocketAddr};
 
 use novacron_protocol::host::{HostCapacity, HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::identity::pki::TrustBundle;
+use novacron_protocol::identity::secret::Secret;
+use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile};
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
-    CdDrive, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions,
-    LocalName, MacAddress, Nic, NicModel, ObservedVm, OneShotAction, OneShotKind, SignedDesiredSet,
+    CdDrive, CloudInit, DataDisk, DiskBus, DiskOptions, Nic, NicModel, OneShotAction, OneShotKind,
     StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, ProposalResult};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::wire::hello::{Hello, HelloRejection, HelloResponse};
 use novacron_protocol::wire::join::{
     HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress, MemberAddresses,
 };
-use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::raft::{
     EntryKind, RaftConfiguration, RaftEntry, RaftMessage, SnapshotMeta,
 };
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::wire::telemetry::{Coverage, TelemetryRequest, TelemetryResponse, TimeSpan};
 use novacron_protocol::{
     Bitrate, ByteCount, ClusterId, DialAddress, Digest, Generation, HostId, ImageId, Labels,
-    LogIndex, MemberId, Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
+    LocalName, LogIndex, MemberId, Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId,
+    VolumeId,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option;

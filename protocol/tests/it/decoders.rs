@@ -16,14 +16,15 @@ use novacron_protocol::storage::image::{
     FileRole, ImageFile, ImageManifest, ManifestError, ManifestFile,
 };
 use novacron_protocol::storage::replica::{DesiredReplica, ReplicationSide};
-use novacron_protocol::vm::{DesiredSet, SignedDesiredSet};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse};
 use novacron_protocol::wire::join::{AdmissionRequest, JoinRequest, JoinResponse};
 use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::wire::telemetry::{Coverage, SeriesKey};
 use novacron_protocol::{ByteCount, Digest, HostId};
 use proptest::collection::vec;

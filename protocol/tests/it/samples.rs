@@ -5,17 +5,13 @@
 
 mod values;
 
-use novacron_protocol::api::cluster::drill::{NodeFault, PacketFault};
 use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::backup::files::{BackupFileRequest, FileAction, FileQuery, FileReply};
 use novacron_protocol::backup::maintenance::{StepRequest, StepStatus};
 use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
 use novacron_protocol::federation::peer::{PeerContact, PeeringRequest};
+use novacron_protocol::federation::summary::{ClusterSummary, SummaryRequest, SummaryResponse};
 use novacron_protocol::federation::token::PeerToken;
-use novacron_protocol::federation::view::{ClusterSummary, SummaryRequest, SummaryResponse};
-use novacron_protocol::federation::wire::{
-    FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
-};
 use novacron_protocol::host::{HostSummary, HypervisorHealth};
 use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::TrustBundle;
@@ -25,6 +21,7 @@ use novacron_protocol::migration::{
 };
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::{FileRole, ImageManifest};
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaFile, ReplicaFileRole, ReplicaStatus, ReplicationSide,
 };
@@ -33,14 +30,19 @@ use novacron_protocol::version::Version;
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::{UnmanagedDisk, UnmanagedDomain};
 use novacron_protocol::vm::{
-    ConsoleKind, DesiredSet, DiskBus, DiskCache, DiskOrigin, DiskRetention, DisplayKind, Firmware,
-    GuestIdentity, HaPolicy, NicModel, OnDisconnect, OneShotKind, SignedDesiredSet, StopMode,
-    TargetState, VmSnapshot, VmSpec, VmState,
+    ConsoleKind, DiskBus, DiskOrigin, DiskRetention, DisplayKind, Firmware, GuestIdentity,
+    HaPolicy, NicModel, OnDisconnect, OneShotKind, StopMode, TargetState, VmSnapshot, VmSpec,
+    VmState,
 };
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ReconnectWindow, ToAgent};
 use novacron_protocol::wire::call::{
     CallRejection, CallRequest, CallResponse, DestinationStatus, HostState, ProposalResult,
+};
+use novacron_protocol::wire::desired::DesiredSet;
+use novacron_protocol::wire::fault::{NodeFault, PacketFault};
+use novacron_protocol::wire::federation::{
+    FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
 };
 use novacron_protocol::wire::hello::{
     CertificateUpdate, Hello, HelloRejection, HelloResponse, Peer,
@@ -52,6 +54,7 @@ use novacron_protocol::wire::join::{
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::{EntryKind, RaftMessage, RaftMessageKind};
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::wire::site_link::{LinkDemand, LinkGrant, PeriodUsage};
 use novacron_protocol::wire::telemetry::trace::{TraceParent, VmTrace};
 use novacron_protocol::wire::telemetry::{

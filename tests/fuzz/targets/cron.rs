@@ -3,7 +3,7 @@
 #![no_main]
 
 use novacron_protocol::Timestamp;
-use novacron_protocol::backup::schedule::CronTimes;
+use novacron_protocol::schedule::CronTimes;
 
 /// 2025-10-26T00:55:00Z, five minutes before summer time ends in Berlin.
 const START: Timestamp = Timestamp(1_761_440_100_000);

@@ -3,7 +3,7 @@
 #![no_main]
 
 use novacron_protocol::VmId;
-use novacron_protocol::api::common::page_token::{decode, encode};
+use novacron_api::page_token::{decode, encode};
 
 const LIST: &str = "vms?host=h1";
 

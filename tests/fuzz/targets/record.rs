@@ -4,7 +4,7 @@
 
 use novacron_fuzz::with_checksum;
 use novacron_protocol::encoding::record;
-use novacron_protocol::vm::DesiredSet;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::raft::RaftEntry;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -7,7 +7,8 @@ use novacron_protocol::backup::catalog::{BackupMetadata, BackupReport};
 use novacron_protocol::encoding::codec;
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::vm::{DesiredSet, VmSpec};
+use novacron_protocol::wire::desired::DesiredSet;
+use novacron_protocol::vm::VmSpec;
 
 libfuzzer_sys::fuzz_target!(|cbor: &[u8]| {
     // Add a correct length prefix, so that every mutation reaches the CBOR decoder.

@@ -7,14 +7,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::cluster::ClusterView;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::member::{MemberRole, MemberView};
-use novacron_protocol::api::operation::OperationView;
-use novacron_protocol::api::vm::{VmStatus, VmView};
+use novacron_api::cluster::ClusterView;
+use novacron_api::host::HostView;
+use novacron_api::image::ImageView;
+use novacron_api::member::{MemberRole, MemberView};
+use novacron_api::network::NetworkView;
+use novacron_api::operation::OperationView;
+use novacron_api::vm::VmView;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::network::view::NetworkView;
+use novacron_protocol::vm::VmStatus;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

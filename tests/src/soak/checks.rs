@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::operation::OperationStatus;
-use novacron_protocol::api::vm::{VmStatus, VmView};
+use novacron_api::backup::BackupView;
+use novacron_api::operation::OperationStatus;
+use novacron_api::vm::VmView;
 use novacron_protocol::backup::catalog::BackupState;
-use novacron_protocol::backup::view::BackupView;
-use novacron_protocol::vm::TargetState;
+use novacron_protocol::vm::{TargetState, VmStatus};
 use serde_json::Value;
 
 use super::CONVERGE_LIMIT;

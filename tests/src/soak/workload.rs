@@ -7,8 +7,9 @@ use std::time::Duration;
 use std::{fmt, fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::operation::OperationStatus;
-use novacron_protocol::backup::schedule::{RunList, RunState};
+use novacron_api::operation::OperationStatus;
+use novacron_api::schedule::RunList;
+use novacron_protocol::schedule::RunState;
 use rand::Rng;
 use rand::rngs::StdRng;
 use serde_json::Value;

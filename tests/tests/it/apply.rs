@@ -5,8 +5,8 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::api::volume::VolumeView;
+use novacron_api::volume::VolumeView;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::Plan;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Context, Result, bail};
-use novacron_protocol::api::operation::OperationStatus;
-use novacron_protocol::api::vm::VmStatus;
+use novacron_api::operation::OperationStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::chaos::{
     self, Model, ObservedFleet, ObservedVm, RequestOutcome, Round, Verb, Victim, VmRequest,
 };

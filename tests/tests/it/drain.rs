@@ -6,10 +6,10 @@ use std::env;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::{VmStatus, VmView};
+use novacron_api::vm::VmView;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
-use novacron_tests::lab::guest;
-use novacron_tests::lab::testing;
+use novacron_tests::lab::{guest, testing};
 use novacron_tests::wait;
 
 fn drain(default_guests: usize) -> Result<()> {

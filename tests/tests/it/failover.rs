@@ -8,9 +8,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::lease;
+use novacron_protocol::vm::{VmStatus, lease};
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::testing::{self, CpuLoad};

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::{VmStatus, VmView};
+use novacron_api::vm::VmView;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::Fleet;
-use novacron_tests::lab::hypervisor;
-use novacron_tests::lab::testing;
-use novacron_tests::lab::{Lab, guest};
+use novacron_tests::lab::{Lab, guest, hypervisor, testing};
 use novacron_tests::wait;
 
 const LINUX: [&str; 3] = ["life-one", "life-two", "life-three"];

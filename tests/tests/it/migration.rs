@@ -1,23 +1,23 @@
 //! Live migration on real libvirt and QEMU, with guests that verify their memory and disk contents.
 //! `NOVACRON_MIGRATIONS` sets the number of repeated migrations.
 
-use std::env;
-use std::fs;
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
+use novacron_api::migration::MigrationPlan;
+use novacron_api::vm::VmView;
 use novacron_protocol::Bitrate;
-use novacron_protocol::api::migration::MigrationPlan;
-use novacron_protocol::api::vm::{VmStatus, VmView};
 use novacron_protocol::migration::MigrationProgress;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
-use novacron_tests::lab::guest::worked;
+use novacron_tests::lab::guest::{self, worked};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Lab, Plan, guest, process};
+use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
 use serde_json::Value;
 

@@ -2,17 +2,15 @@
 //! compares the results with the control plane's golden table of allowed actions.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::VmStatus;
-use novacron_tests::lab::Lab;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::virsh;
-use novacron_tests::lab::testing;
+use novacron_tests::lab::{Lab, testing};
 use novacron_tests::wait;
 use rustix::process::Signal;
 

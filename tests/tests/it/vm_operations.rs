@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::{SnapshotView, VmStatus};
-use novacron_protocol::api::volume::VolumeView;
-use novacron_protocol::vm::TargetState;
+use novacron_api::vm::SnapshotView;
+use novacron_api::volume::VolumeView;
+use novacron_protocol::vm::{TargetState, VmStatus};
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::testing::{self, CpuLoad};

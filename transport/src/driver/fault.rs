@@ -11,8 +11,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::ObjectId;
-use novacron_protocol::api::cluster::drill::PacketFault;
 use novacron_protocol::limits::{DRILL_DELAY_MAX, DRILL_DURATION_MAX};
+use novacron_protocol::wire::fault::PacketFault;
 use quinn_proto::Transmit;
 use tokio::sync::Notify;
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use novacron_protocol::Millis;
-use novacron_protocol::api::cluster::drill::PacketFault;
 use novacron_protocol::wire::TrafficClass::Command;
+use novacron_protocol::wire::fault::PacketFault;
 use novacron_transport::{FAULT_START_DELAY, Session};
 
 use crate::cluster::{SessionPair, soon, until};

@@ -1,11 +1,12 @@
 //! Joining a cluster with a token.
 
 use novacron_protocol::TokenId;
+use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::{
     AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse,
 };
-use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_transport::join::join_any;
 use novacron_transport::{Endpoint, IncomingPeer, JoinError, JoinExchange, KeyRequest};
 

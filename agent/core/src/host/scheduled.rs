@@ -1,7 +1,8 @@
 //! The requests that schedules make of the host reconciler.
 
 use novacron_protocol::VmId;
-use novacron_protocol::vm::{ObservedVm, OneShotKind};
+use novacron_protocol::vm::OneShotKind;
+use novacron_protocol::wire::desired::ObservedVm;
 
 use super::{HostAction, HostReconciler, ManagedVm};
 

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_protocol::vm::{DesiredSet, DesiredVm, TargetState, VmState};
+use novacron_protocol::vm::{TargetState, VmState};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{Generation, VmId};
 
 use crate::vm::VmReconciler;

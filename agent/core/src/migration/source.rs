@@ -17,7 +17,8 @@
 //! migrated. If the domain stopped for another reason, it restarts on the source, whose disks are
 //! always up to date.
 
-use novacron_protocol::vm::{DesiredVm, TargetState};
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::wire::desired::DesiredVm;
 
 /// The guest's power state during a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use novacron_protocol::migration::MigrationRole;
-use novacron_protocol::vm::{DesiredVm, OnDrift, TargetState};
+use novacron_protocol::vm::{OnDrift, TargetState};
+use novacron_protocol::wire::desired::DesiredVm;
 
 use super::ShutoffReason;
 use super::transition::VmPhase;

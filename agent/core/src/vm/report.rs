@@ -1,6 +1,7 @@
 //! The status of a VM that the agent reports to the control plane.
 
-use novacron_protocol::vm::{ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::ObservedVm;
 
 use super::retry::RetryKind;
 use super::transition::{VmGoal, VmPhase};

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::storage::disk_move::{DiskMove, DiskMoveOutcome, DiskMovePhase};
-use novacron_protocol::vm::{DesiredVm, StopMode, TargetState};
+use novacron_protocol::vm::{StopMode, TargetState};
+use novacron_protocol::wire::desired::DesiredVm;
 
 use super::retry::{RetryKind, truncate_reason};
 use super::transition::{VmPhase, VmStep};

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use novacron_protocol::Generation;
-use novacron_protocol::vm::{DesiredVm, OneShotKind};
+use novacron_protocol::vm::OneShotKind;
+use novacron_protocol::wire::desired::DesiredVm;
 
 /// Work for the agent to perform on one VM. Every variant except [`Self::Action`] is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq, strum::IntoStaticStr)]

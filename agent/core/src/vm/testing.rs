@@ -2,7 +2,8 @@
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
-use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
+use novacron_protocol::vm::{DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount, VmId};
 
 pub(crate) fn vm_id(id: u128) -> VmId {

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::limits::PCI_SLOT_MAX;
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::vm::unmanaged::UnmanagedDisk;
 use novacron_protocol::vm::{
-    BootDevice, CdDrive, Chipset, DataDisk, DiskBus, DiskCache, DisplayKind, IoLimits, Nic,
+    BootDevice, CdDrive, Chipset, DataDisk, DiskBus, DisplayKind, IoLimits, Nic,
 };
 use roxmltree::Node;
 

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use novacron_protocol::vm::{DiskBus, LocalName};
+use novacron_protocol::LocalName;
+use novacron_protocol::vm::DiskBus;
 use virt::domain::Domain;
 use virt::error::Error;
 use virt::sys;

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use novacron_protocol::LocalName;
 use novacron_protocol::host::HostNetworks;
 use novacron_protocol::limits::NETWORKS_PER_HOST_MAX;
-use novacron_protocol::vm::LocalName;
 
 use super::connection::Connection;
 use super::{CallError, CallResult};

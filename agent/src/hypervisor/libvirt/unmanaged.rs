@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use novacron_protocol::VmId;
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
-use novacron_protocol::vm::{Chipset, LocalName, VmState};
+use novacron_protocol::vm::{Chipset, VmState};
+use novacron_protocol::{LocalName, VmId};
 use roxmltree::Document;
 use virt::domain::{Domain, DomainState};
 use virt::error::ErrorNumber;

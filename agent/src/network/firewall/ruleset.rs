@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
+use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::network::security::{
     DesiredFirewall, DesiredSecurityGroup, RuleProtocol, SecurityRule,
 };
 use novacron_protocol::network::{DesiredNetwork, NetworkPort};
-use novacron_protocol::vm::MacAddress;
 use novacron_protocol::{Name, VmId};
 
 use super::script::{Ruleset, bridge, inet};

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
-use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::call::CallRequest;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, VmId};
 
 use super::{ReplicaSource, ReplicaStore, disk, numbered};

@@ -5,16 +5,12 @@ use std::time::Duration;
 
 use novacron_agent_core::{HostReconciler, TaskOutcome};
 use novacron_daemon::clock;
-use novacron_protocol::api::UtcTime;
 use novacron_protocol::backup::catalog::BackupOutcome;
-use novacron_protocol::backup::schedule::{
-    AttemptError, AttemptResult, DesiredSchedule, ScheduleAction,
-};
+use novacron_protocol::schedule::{AttemptError, AttemptResult, DesiredSchedule, ScheduleAction};
 use novacron_protocol::vm::guest_access::{GuestBytes, GuestCommand, GuestRequest, GuestResponse};
-use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, ObservedVm, OneShotKind, StopMode, TargetState, VmState,
-};
-use novacron_protocol::{Name, ObjectId, Timestamp, VmId};
+use novacron_protocol::vm::{DiskOrigin, OneShotKind, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
+use novacron_protocol::{Name, ObjectId, Timestamp, UtcTime, VmId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;

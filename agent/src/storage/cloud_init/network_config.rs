@@ -6,7 +6,8 @@
 use std::net::IpAddr;
 
 use novacron_protocol::network::NetworkPort;
-use novacron_protocol::vm::{DesiredVm, Nic};
+use novacron_protocol::vm::Nic;
+use novacron_protocol::wire::desired::DesiredVm;
 use serde_json::{Value, json};
 
 /// Returns the network-config as JSON, which is valid YAML. Returns `None` if cloud-init's default,

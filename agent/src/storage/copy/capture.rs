@@ -13,11 +13,14 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
+use failure::{CaptureResult, FirstFailure};
 use novacron_daemon::Clock;
 use novacron_protocol::backup::catalog::BackupConsistency;
 use novacron_protocol::storage::replica::ReplicaFile;
-use novacron_protocol::vm::{DesiredVm, DiskOrigin};
+use novacron_protocol::vm::DiskOrigin;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ObjectId, Timestamp, VmId};
+use session::{CaptureSession, SessionWatcher};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -27,8 +30,6 @@ use crate::disk::nbd::QemuNbd;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan, ExportedDisk};
 use crate::disk::{DiskLocation, link, qemu_img};
 use crate::storage::layout::{FirmwareState, file_name};
-use failure::{CaptureResult, FirstFailure};
-use session::{CaptureSession, SessionWatcher};
 
 pub(crate) use crate::disk::tracking::{FullRead, Tracking};
 pub(crate) use failure::CaptureError;

@@ -5,7 +5,7 @@
 
 use novacron_agent_core::TaskOutcome;
 use novacron_protocol::storage::disk_move::{DiskMove, DiskMovePhase};
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 
 use super::{DiskCopier, disk};
 use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img};

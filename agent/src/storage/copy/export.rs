@@ -10,7 +10,7 @@ use novacron_daemon::Clock;
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::storage::replica::ReplicaFileRole;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, VmId};
 use tokio_util::sync::CancellationToken;
 

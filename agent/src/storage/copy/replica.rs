@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use novacron_daemon::Clock;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ObjectId, Timestamp};
 use novacron_repository::DiskSource as _;
 use tokio_util::sync::CancellationToken;

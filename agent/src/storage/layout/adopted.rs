@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::vm::unmanaged::UnmanagedDisk;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
 use super::{NVRAM, VmFiles, data_disk_file, disk};

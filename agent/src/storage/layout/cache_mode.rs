@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use novacron_protocol::Name;
-use novacron_protocol::vm::{DesiredVm, DiskCache, HardwareVersion};
+use novacron_protocol::storage::pool::DiskCache;
+use novacron_protocol::vm::HardwareVersion;
+use novacron_protocol::wire::desired::DesiredVm;
 use rustix::fs::{Mode, OFlags};
 
 use super::VmFiles;

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::vm::{DataDisk, DesiredVm};
+use novacron_protocol::vm::DataDisk;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
 use super::{DISK, ROOT, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};

@@ -11,12 +11,12 @@ use std::io;
 use std::path::Path;
 
 use novacron_protocol::encoding::record;
-use novacron_protocol::vm::{DataDisk, DesiredVm};
+use novacron_protocol::vm::DataDisk;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Digest, Generation, Name, VmId};
 
 use super::{COPYING, VmFiles};
-use crate::files;
-use crate::files::make_dir;
+use crate::files::{self, make_dir};
 use crate::hypervisor::DefinitionDigest;
 
 const BASES: &str = "bases";

@@ -7,7 +7,7 @@ use novacron_atomic_file::sync_parent;
 use novacron_protocol::VmId;
 use novacron_protocol::encoding::record;
 use novacron_protocol::storage::disk_move::DiskMovePhase;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 
 use super::VmFiles;
 use crate::disk::{StorageError, StorageResult};

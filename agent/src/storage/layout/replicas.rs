@@ -5,18 +5,16 @@
 //! disks, so failover can turn a replica into the VM's disks by renaming its files.
 //! `exports/<vm>/` holds disk copies that are being made for an export.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
 use super::{CopyPlan, DISK, NVRAM, TPM, VmFiles, data_disk_file, disk};
 use crate::disk::{StorageError, StorageResult};
-use crate::files;
-use crate::files::make_dir;
+use crate::files::{self, make_dir};
 use crate::storage::backend::{PoolDisk, PoolKey};
 use crate::storage::images::ImageStore;
 

@@ -11,7 +11,8 @@ use std::{fs, io};
 use bincode::{Decode, Encode};
 use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::encoding::record;
-use novacron_protocol::vm::{DesiredVm, DiskRetention};
+use novacron_protocol::vm::DiskRetention;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Name, OperationId, VmId};
 
 use super::firmware::FirmwareState;

@@ -8,7 +8,8 @@ use std::{fs, io};
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
-use novacron_protocol::vm::{DataDisk, DesiredVm, DiskRetention};
+use novacron_protocol::vm::{DataDisk, DiskRetention};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 

@@ -12,7 +12,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use novacron_protocol::storage::replica::ReplicaFile;
-use novacron_protocol::vm::{DataDisk, DesiredVm};
+use novacron_protocol::vm::DataDisk;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 

@@ -11,7 +11,7 @@ use std::io;
 use bincode::{Decode, Encode};
 use novacron_protocol::encoding::record;
 use novacron_protocol::storage::pool::DiskRemoval;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 

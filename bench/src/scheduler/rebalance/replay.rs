@@ -7,7 +7,8 @@ use novacron_controlplane_core::forecast::{Forecaster, HostSample, STEP_DEFAULT,
 use novacron_controlplane_core::scheduler::rebalance::PlanInputs;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::scheduling::rebalance::{RebalanceMode, RebalancerSettings};
-use novacron_protocol::vm::{ObservedVm, VmSpec, VmState};
+use novacron_protocol::vm::{VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Bitrate, ByteCount, HostId, VcpuCount, VmId};
 
 use super::scenario::Scenario;

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use novacron_protocol::ByteCount;
-use novacron_protocol::vm::MacAddress;
+use novacron_protocol::network::mac::MacAddress;
 
 /// The hardware that an OVF or VMX file describes.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -1,21 +1,20 @@
 //! Creates, lists, protects and deletes VM backups.
 
-use novacron_protocol::Name;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::operation::OperationView;
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::backup::catalog::BackupState;
-use novacron_protocol::backup::view::{BackupView, CoverageStatus, CoverageView, CreateBackup};
+use novacron_api::backup::{BackupView, CoverageView, CreateBackup};
+use novacron_api::operation::OperationView;
+use novacron_api::vm::VmView;
+use novacron_protocol::backup::catalog::{BackupState, CoverageStatus};
+use novacron_protocol::{Name, UtcTime};
 
 use crate::client::{ApiRequest, JsonResponse, RawResponse};
+use crate::clock;
 use crate::commands::resource::{self, ProjectScope};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
+use crate::output::{self, age};
 use crate::resolve::{self, ResourceView};
 use crate::wait::{self, Detach};
-use crate::{clock, output};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CatalogCommand {

@@ -3,11 +3,10 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use novacron_api::backup::BackupView;
 use novacron_atomic_file::{AtomicFile, Fsync};
-use novacron_protocol::api::UtcTime;
 use novacron_protocol::backup::files::{FILE_QUERY_TIMEOUT, FileKind, FileListing};
-use novacron_protocol::backup::view::BackupView;
-use novacron_protocol::{ByteCount, Timestamp};
+use novacron_protocol::{ByteCount, Timestamp, UtcTime};
 use serde_json::json;
 
 use crate::client::{ApiRequest, encode};

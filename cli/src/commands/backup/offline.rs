@@ -9,9 +9,8 @@ use std::thread;
 use std::time::Duration;
 
 use novacron_atomic_file::{Fsync, rename_durably, replace};
-use novacron_protocol::api::UtcTime;
 use novacron_protocol::backup::catalog::BackupMetadata;
-use novacron_protocol::{ByteCount, Name, Timestamp};
+use novacron_protocol::{ByteCount, Name, Timestamp, UtcTime};
 use novacron_repository::{Manifest, Repository, RepositoryKey};
 use serde_json::json;
 

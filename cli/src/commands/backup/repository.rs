@@ -4,10 +4,9 @@ mod control_plane;
 mod settings;
 mod view;
 
+use novacron_api::repository::{MaintenanceAccepted, RepositoryKeyView, RepositoryView};
 use novacron_protocol::Name;
-use novacron_protocol::backup::repository::{
-    MaintenanceAccepted, MaintenanceTask, RepositoryKeyView, RepositoryView,
-};
+use novacron_protocol::backup::repository::MaintenanceTask;
 
 use crate::client::ApiRequest;
 use crate::commands::resource;

@@ -1,10 +1,8 @@
 //! Restores backups and tests whether they boot.
 
-use novacron_protocol::api::vm::VmAccepted;
-use novacron_protocol::backup::restore::{
-    BootTest, RestoreBackup, RestoreDestination, RestoreStart,
-};
-use novacron_protocol::backup::view::BackupView;
+use novacron_api::backup::{BackupView, RestoreBackup, RestoreDestination};
+use novacron_api::vm::VmAccepted;
+use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::{Millis, Name};
 
 use crate::client::JsonResponse;

@@ -4,10 +4,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use novacron_protocol::backup::schedule::{
-    NextRuns, RunList, RunState, RunTotals, RunView, ScheduleView,
-};
+use novacron_api::schedule::{NextRuns, RunList, RunView, ScheduleView};
 use novacron_protocol::limits::SCHEDULE_RUNS_RETAINED;
+use novacron_protocol::schedule::{RunState, RunTotals};
 use novacron_protocol::{Labels, Millis, Name};
 use serde_json::{Value, json};
 

@@ -3,7 +3,8 @@
 use std::thread;
 use std::time::Duration;
 
-use novacron_protocol::identity::pki::{CaPhase, CaView, RotateCa};
+use novacron_api::identity::ca::{CaView, RotateCa};
+use novacron_protocol::identity::pki::CaPhase;
 
 use crate::client::JsonResponse;
 use crate::error::CliResult;

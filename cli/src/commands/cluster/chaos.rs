@@ -11,9 +11,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use novacron_protocol::api::cluster::drill::{
-    DrillFault, DrillOutcome, DrillResult, DrillView, StartDrill,
-};
+use novacron_api::cluster::DrillView;
+use novacron_protocol::cluster::drill::{DrillFault, DrillOutcome, DrillResult, StartDrill};
 use novacron_protocol::{Millis, Name, ObjectId};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};

@@ -7,23 +7,23 @@ mod checks;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use checks::DoctorReport;
+use novacron_api::ProblemCode;
+use novacron_api::cluster::ClusterView;
+use novacron_api::cluster::doctor::{self, Finding};
+use novacron_api::ha::HaView;
+use novacron_api::host::HostView;
+use novacron_api::identity::login::WhoAmI;
+use novacron_api::image::ImageView;
+use novacron_api::member::MemberView;
+use novacron_api::vm::VmView;
 use novacron_protocol::Timestamp;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::ClusterView;
-use novacron_protocol::api::cluster::doctor::{self, Finding};
-use novacron_protocol::api::ha::HaView;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::member::MemberView;
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::identity::login::WhoAmI;
 
 use crate::client::{ApiRequest, Client, ClientError};
 use crate::clock;
 use crate::context::{Context, Endpoint};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use checks::DoctorReport;
 
 pub(crate) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
  the\nleader, members, hosts and their versions, VMs, networks, images, schedules and backups.\nExits with status 1 if a check fails.";

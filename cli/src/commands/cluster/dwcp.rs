@@ -1,7 +1,7 @@
 //! `novacron dwcp`: shows the connections of a control-plane member to hosts and other members.
 
 use clap::Subcommand;
-use novacron_protocol::api::dwcp::{DwcpSession, DwcpStatus};
+use novacron_api::dwcp::{DwcpSession, DwcpStatus};
 use novacron_protocol::{Bitrate, ByteCount};
 
 use crate::error::{CliError, CliResult};
@@ -121,8 +121,8 @@ fn milliseconds(us: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use novacron_api::dwcp::{DwcpClass, DwcpPrediction};
     use novacron_protocol::MemberId;
-    use novacron_protocol::api::dwcp::{DwcpClass, DwcpPrediction};
 
     use super::*;
     use crate::commands::fixture::invocation;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use novacron_api::event::{EventPage, EventView};
 use novacron_protocol::LogIndex;
-use novacron_protocol::api::event::{EventPage, EventView};
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use serde_json::Value;
@@ -14,7 +14,8 @@ use crate::client::{Client, JsonResponse, RETRY_TIMEOUT};
 use crate::commands::resource::ProjectScope;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::output::{age, table::Cell, table::Table};
+use crate::output::age;
+use crate::output::table::{Cell, Table};
 use crate::sanitize::one_line;
 
 #[derive(Debug, Subcommand)]

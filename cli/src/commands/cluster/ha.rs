@@ -1,7 +1,7 @@
 //! `novacron ha`: arms and disarms automatic VM failover.
 
 use clap::Subcommand;
-use novacron_protocol::api::ha::{DisarmHa, HaView};
+use novacron_api::ha::{DisarmHa, HaView};
 
 use crate::client::JsonResponse;
 use crate::commands::scheduling::capacity;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use novacron_protocol::api::UtcTime;
+use novacron_protocol::UtcTime;
 use serde_json::{Value, json};
 
 use super::doctor;

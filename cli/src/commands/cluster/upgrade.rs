@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use novacron_api::cluster::UpgradeView;
 use novacron_backup::ImageInclusion;
-use novacron_protocol::api::cluster::upgrade::{
+use novacron_protocol::cluster::upgrade::{
     PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNodeState, UpgradePackage, UpgradePhase, UpgradeRequest,
-    UpgradeView,
 };
 use novacron_protocol::wire::upgrade::{PackageInfo, RELEASE_KEYS_DIR};
 use novacron_protocol::{ImageId, Labels, Millis, Name};

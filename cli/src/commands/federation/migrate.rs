@@ -4,10 +4,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
-use novacron_protocol::api::vm::VmView;
+use novacron_api::migration::ResolveMigration;
+use novacron_api::vm::VmView;
+use novacron_protocol::LocalName;
 use novacron_protocol::federation::mapping::{MappedPool, VmMappings};
-use novacron_protocol::federation::migration::{MigrationOwner, ResolveMigration};
-use novacron_protocol::vm::LocalName;
+use novacron_protocol::federation::migration::MigrationOwner;
 use serde_json::json;
 
 use crate::client::ApiRequest;

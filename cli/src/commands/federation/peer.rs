@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Subcommand;
-use novacron_protocol::api::resource::ResourceManifest;
-use novacron_protocol::federation::peer::{
-    AddPeer, CreatePeerToken, DEFAULT_PEER_ROLE, PeerGrant, PeerView,
-};
+use novacron_api::federation::peer::{AddPeer, CreatePeerToken, PeerView};
+use novacron_api::resource::ResourceManifest;
+use novacron_protocol::federation::peer::{DEFAULT_PEER_ROLE, PeerGrant};
 use novacron_protocol::{Millis, Name};
 use serde::Deserialize;
 

@@ -1,6 +1,6 @@
 //! `novacron vm create --cluster auto`: lets the control plane choose the cluster of a new VM.
 
-use novacron_protocol::federation::placement::GlobalPlacement;
+use novacron_api::federation::placement::GlobalPlacement;
 use serde_json::Value;
 
 use crate::client::JsonResponse;

@@ -4,11 +4,11 @@ use std::thread;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::federation::recovery::{
-    RecoveryFailover, RecoveryPlanSpec, RecoveryPlanView, RecoveryRole, RecoveryState,
-    RecoveryStep, RecoveryTest,
+use novacron_api::federation::recovery::{
+    RecoveryFailover, RecoveryPlanView, RecoveryRole, RecoveryTest,
 };
+use novacron_protocol::federation::recovery::{RecoveryPlanSpec, RecoveryState, RecoveryStep};
+use novacron_protocol::vm::VmStatus;
 use novacron_protocol::{Millis, Name};
 use serde_json::json;
 

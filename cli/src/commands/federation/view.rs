@@ -1,10 +1,10 @@
 //! The combined view: `--all-clusters` and `novacron peer overview`.
 
-use novacron_protocol::Millis;
-use novacron_protocol::api::Page;
-use novacron_protocol::federation::view::{
+use novacron_api::Page;
+use novacron_api::federation::view::{
     FederatedAlert, FederatedCluster, FederatedHost, FederatedVm, ViewSource,
 };
+use novacron_protocol::Millis;
 use novacron_protocol::host::Connectivity;
 
 use crate::client::JsonResponse;

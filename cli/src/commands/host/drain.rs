@@ -1,9 +1,9 @@
 //! `novacron host drain` and `host maintenance`: migrate all VMs off a host.
 
 use clap::Args;
+use novacron_api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
+use novacron_api::host::HostView;
 use novacron_protocol::Name;
-use novacron_protocol::api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
-use novacron_protocol::api::host::HostView;
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
 use crate::client::{Client, JsonResponse};

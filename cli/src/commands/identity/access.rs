@@ -3,11 +3,11 @@
 use std::fmt::Display;
 
 use clap::{Args, Subcommand};
-use novacron_protocol::api::resource::{ResourceManifest, ResourceMeta};
-use novacron_protocol::identity::access::{
-    AccessDecision, AccessKind, BindingInput, BindingSubject, BindingView, PermissionRule,
-    RoleInput, Verb,
+use novacron_api::identity::access::{
+    AccessDecision, BindingInput, BindingSubject, BindingView, RoleInput,
 };
+use novacron_api::resource::{ResourceManifest, ResourceMeta};
+use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::{Name, ObjectId};
 use serde::Deserialize;
 

@@ -1,8 +1,8 @@
 //! `novacron api-token`: manages the long-lived credentials of scripts.
 
 use clap::Subcommand;
+use novacron_api::identity::api_token::{ApiTokenCreated, ApiTokenView, CreateApiToken};
 use novacron_protocol::identity::access::TokenScope;
-use novacron_protocol::identity::api_token::{ApiTokenCreated, ApiTokenView, CreateApiToken};
 use novacron_protocol::{Millis, Name};
 use serde_json::json;
 

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use novacron_protocol::api::common::time::UtcTime;
-use novacron_protocol::identity::audit::{AuditPage, AuditRecord, AuditVerification, ChainLink};
+use novacron_api::identity::audit::{AuditPage, AuditVerification};
+use novacron_protocol::identity::audit::{AuditRecord, ChainLink};
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
-use novacron_protocol::{Digest, Millis, RequestId, Timestamp};
+use novacron_protocol::{Digest, Millis, RequestId, Timestamp, UtcTime};
 use serde_json::json;
 
 use crate::client::{ApiRequest, Client, JsonResponse, encode};

@@ -1,9 +1,7 @@
 //! `novacron auth`: shows the caller's identity, and manages logins, passwords and TOTP.
 
 use clap::Subcommand;
-use novacron_protocol::identity::login::{
-    ConfirmTotp, LoginView, SetPassword, TotpEnrolment, WhoAmI,
-};
+use novacron_api::identity::login::{ConfirmTotp, LoginView, SetPassword, TotpEnrolment, WhoAmI};
 use novacron_protocol::limits::PASSWORD_LEN_MIN;
 use novacron_protocol::{Name, ObjectId};
 use serde_json::{Value, json};

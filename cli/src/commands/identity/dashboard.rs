@@ -1,7 +1,7 @@
 //! `novacron dashboard`: prints a one-time login URL.
 
 use clap::Args;
-use novacron_protocol::identity::login::LoginCode;
+use novacron_api::identity::login::LoginCode;
 use serde_json::json;
 
 use crate::context::Endpoint;

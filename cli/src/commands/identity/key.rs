@@ -1,12 +1,13 @@
 //! `novacron key`: lists and rotates data keys.
 
 use clap::Subcommand;
-use novacron_protocol::identity::secret::KeyringView;
+use novacron_api::identity::secret::KeyringView;
 
 use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
-use crate::output::{age, table::Cell, table::Table};
+use crate::output::age;
+use crate::output::table::{Cell, Table};
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 pub(crate) enum KeyCommand {

@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use novacron_api::ProblemCode;
+use novacron_api::identity::login::{PasswordLogin, TokenPair, WhoAmI};
+use novacron_api::identity::oidc::{DeviceLogin, DeviceLoginStatus, DevicePoll, LoginMethods};
 use novacron_protocol::Name;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::identity::login::{PasswordLogin, TokenPair, WhoAmI};
-use novacron_protocol::identity::oidc::{DeviceLogin, DeviceLoginStatus, DevicePoll, LoginMethods};
 use serde_json::json;
 
 use crate::client::{ApiRequest, Client};

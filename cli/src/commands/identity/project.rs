@@ -4,8 +4,9 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
-use novacron_protocol::api::resource::ResourceManifest;
-use novacron_protocol::identity::project::{ProjectSpec, ProjectView};
+use novacron_api::identity::project::ProjectView;
+use novacron_api::resource::ResourceManifest;
+use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::{ByteCount, Name};
 
 use crate::client::{ApiRequest, JsonResponse};

@@ -5,8 +5,8 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use novacron_api::identity::secret::{SecretValue, SecretView};
 use novacron_protocol::Name;
-use novacron_protocol::identity::secret::{SecretValue, SecretView};
 use novacron_protocol::limits::SECRET_BYTES_MAX;
 use serde_json::json;
 
@@ -14,7 +14,8 @@ use crate::client::ApiRequest;
 use crate::commands::resource;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::output::{age, table::Cell, table::Table};
+use crate::output::age;
+use crate::output::table::{Cell, Table};
 use crate::resolve;
 
 #[derive(Debug, Subcommand)]

@@ -1,11 +1,11 @@
 //! `novacron token`: manages join tokens for hosts and members.
 
 use clap::{Subcommand, ValueEnum};
-use novacron_protocol::Millis;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::token::{
+use novacron_api::host::HostView;
+use novacron_api::token::{
     CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
 };
+use novacron_protocol::Millis;
 use novacron_protocol::types::unit::DurationError;
 use novacron_protocol::wire::join_token::JoinRole;
 
@@ -13,7 +13,8 @@ use crate::client::JsonResponse;
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
-use crate::output::{age, table::Cell, table::Table, table::Tone};
+use crate::output::age;
+use crate::output::table::{Cell, Table, Tone};
 use crate::resolve;
 
 #[derive(Debug, Subcommand)]

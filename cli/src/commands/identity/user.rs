@@ -1,18 +1,17 @@
 //! `novacron user`: manages API users.
 
 use clap::{Subcommand, ValueEnum};
+use novacron_api::resource::ResourceManifest;
+use novacron_api::user::{CreateUser, UserCreated, UserKind, UserRole, UserSpec, UserView};
 use novacron_protocol::Name;
-use novacron_protocol::api::resource::ResourceManifest;
-use novacron_protocol::api::user::{
-    CreateUser, UserCreated, UserKind, UserRole, UserSpec, UserView,
-};
 use serde_json::Value;
 
 use crate::client::ApiRequest;
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
-use crate::output::{age, table::Cell, table::Table};
+use crate::output::age;
+use crate::output::table::{Cell, Table};
 use crate::{prompt, resolve};
 
 #[derive(Debug, Subcommand)]

@@ -1,10 +1,9 @@
 //! `novacron image publish`: makes an image and a spec file from a VM.
 
 use novacron_protocol::Name;
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::ImageBoot;
-use novacron_protocol::vm::{DataDisk, VmSpec};
+use novacron_protocol::vm::{DataDisk, VmSpec, VmStatus};
 use serde_json::json;
 
 use super::{ExportSource, SourceFile, SourceRole, StoredImage, WorkDir, find, hash, store};

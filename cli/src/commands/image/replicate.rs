@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use novacron_api::image::{ImageReplicated, ImageView, ReplicateImage};
 use novacron_protocol::Name;
-use novacron_protocol::api::image::{ImageReplicated, ImageView, ReplicateImage};
 
 use crate::client::{ApiRequest, JsonResponse};
 use crate::error::CliResult;

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use novacron_api::image::ImageView;
+use novacron_api::vm::VmView;
 use novacron_import::{Workspace, export};
 use novacron_protocol::ByteCount;
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::vm::VmView;
 use novacron_protocol::storage::export::{EXPORT_COPY_TIMEOUT, ExportFile};
 use novacron_protocol::storage::image::FileRole;
 use novacron_qcow2::InspectError;

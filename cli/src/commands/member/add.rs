@@ -3,8 +3,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use novacron_protocol::api::member::{MemberRole, MemberView};
-use novacron_protocol::api::token::{CreateToken, TokenCreated};
+use novacron_api::member::{MemberRole, MemberView};
+use novacron_api::token::{CreateToken, TokenCreated};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{MemberId, Millis};
 use serde_json::json;

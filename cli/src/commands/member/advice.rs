@@ -1,6 +1,6 @@
 //! Recommended operator actions, derived from the member list.
 
-use novacron_protocol::api::member::{MemberRole, MemberView};
+use novacron_api::member::{MemberRole, MemberView};
 
 /// Formats recommendations for display below a table.
 pub(super) fn paragraph(advice: &[String]) -> String {

@@ -1,7 +1,7 @@
 //! `novacron member autopilot`: configures automatic removal of dead members.
 
+use novacron_api::member::{AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
 use novacron_protocol::Millis;
-use novacron_protocol::api::member::{AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
 use novacron_protocol::types::unit::DurationError;
 
 use crate::client::JsonResponse;

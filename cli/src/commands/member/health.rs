@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use novacron_api::cluster::ClusterView;
+use novacron_api::member::{MemberRole, MemberView};
 use novacron_protocol::LogIndex;
-use novacron_protocol::api::cluster::ClusterView;
-use novacron_protocol::api::member::{MemberRole, MemberView};
 use serde_json::{Value, json};
 
 use super::advice;

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::{
-    AlertList, AlertRuleView, AlertSeverity, AlertView, ReceiverTarget, ReceiverTestResult,
-    ReceiverView, SilenceSpec, SilenceView,
+use novacron_api::alert::{
+    AlertList, AlertRuleView, ReceiverTestResult, ReceiverView, SilenceView,
 };
-use novacron_protocol::api::metrics::query::LabelMatcher;
-use novacron_protocol::{Millis, Name};
+use novacron_protocol::metrics::alert::{AlertSeverity, AlertView, ReceiverTarget, SilenceSpec};
+use novacron_protocol::metrics::query::LabelMatcher;
+use novacron_protocol::{Millis, Name, UtcTime};
 use serde_json::json;
 use uuid::Uuid;
 
 use crate::client::ApiRequest;
-use crate::commands::federation::view::{self as federated, ClusterScope};
+use crate::commands::federation::view as federated;
+use crate::commands::federation::view::ClusterScope;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};

@@ -1,11 +1,10 @@
 //! `novacron vm metrics` and `novacron host metrics`: charts of resource usage over time.
 
 use clap::ValueEnum as _;
-use novacron_protocol::Millis;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::metrics::{LabelMatcher, ResultSeries};
-use novacron_protocol::api::vm::VmView;
+use novacron_api::host::HostView;
+use novacron_api::vm::VmView;
+use novacron_protocol::metrics::{LabelMatcher, ResultSeries};
+use novacron_protocol::{Millis, UtcTime};
 use serde_json::{Map, Value};
 
 use super::query::{HistoryReader, last_point};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
-use novacron_protocol::Millis;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::{
-    Aggregation, LabelMatcher, MetricNames, QueryResult, ResultSeries, SeriesQuery, WindowFunction,
+use novacron_api::metrics::MetricNames;
+use novacron_protocol::metrics::{
+    Aggregation, LabelMatcher, QueryResult, ResultSeries, SeriesQuery, WindowFunction,
 };
+use novacron_protocol::{Millis, UtcTime};
 
 use crate::client::{self, Client, JsonResponse};
 use crate::error::{CliError, CliResult};

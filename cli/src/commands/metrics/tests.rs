@@ -1,6 +1,6 @@
 //! Tests of the requests and output of `top`, `metrics query` and the charts.
 
-use novacron_protocol::api::metrics::{ResultSeries, SeriesLabels};
+use novacron_protocol::metrics::{ResultSeries, SeriesLabels};
 use serde_json::{Value, json};
 
 use super::chart::draw;

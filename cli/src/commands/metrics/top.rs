@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ValueEnum as _;
 use novacron_protocol::Millis;
-use novacron_protocol::api::metrics::{LabelMatcher, ResultSeries, SeriesLabels};
+use novacron_protocol::metrics::{LabelMatcher, ResultSeries, SeriesLabels};
 use serde_json::{Value, json};
 
 use super::query::{HistoryReader, last_point};

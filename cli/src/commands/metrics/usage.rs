@@ -1,7 +1,7 @@
 //! The resource usage that `top` and the charts show, with its queries and units.
 
 use novacron_protocol::ByteCount;
-use novacron_protocol::api::metrics::{Aggregation, LabelMatcher, SeriesQuery, WindowFunction};
+use novacron_protocol::metrics::{Aggregation, LabelMatcher, SeriesQuery, WindowFunction};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum UsageSubject {

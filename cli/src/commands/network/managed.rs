@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::thread;
 use std::time::Duration;
 
+use novacron_api::network::{NetworkView, ProjectNetwork, VmPorts};
+use novacron_api::resource::ResourceManifest;
 use novacron_protocol::Name;
-use novacron_protocol::api::resource::ResourceManifest;
-use novacron_protocol::network::view::{NetworkView, ProjectNetwork, VmPorts};
 use novacron_protocol::network::{
     AddressReservation, ForwardProtocol, NetworkLink, NetworkSpec, PortForward,
 };

@@ -1,7 +1,8 @@
 //! `novacron security-group`: manages the firewall rules of VMs.
 
 use clap::Subcommand;
-use novacron_protocol::network::security::{SecurityGroupSpec, SecurityGroupView, SecurityRule};
+use novacron_api::network::SecurityGroupView;
+use novacron_protocol::network::security::{SecurityGroupSpec, SecurityRule};
 use novacron_protocol::{Labels, Name};
 use serde_json::json;
 

@@ -3,11 +3,11 @@
 use std::mem;
 use std::net::IpAddr;
 
+use novacron_protocol::network::hostname::GuestHostname;
 use novacron_protocol::network::{
     AddressRange, AddressReservation, Cidr, NetworkLink, NetworkSpec, Subnet,
 };
-use novacron_protocol::vm::{GuestHostname, LocalName};
-use novacron_protocol::{Labels, Name};
+use novacron_protocol::{Labels, LocalName, Name};
 
 use crate::error::{CliError, CliResult};
 

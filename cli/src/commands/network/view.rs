@@ -1,7 +1,8 @@
 //! The text output for networks.
 
+use novacron_api::network::{NetworkView, ProjectNetwork, VmPorts};
 use novacron_protocol::network::PortForward;
-use novacron_protocol::network::view::{NetworkStatus, NetworkView, ProjectNetwork, VmPorts};
+use novacron_protocol::network::status::NetworkStatus;
 
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table};

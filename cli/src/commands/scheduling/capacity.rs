@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::scheduling::capacity::{
-    AdditionImpact, AffectedVm, FailoverCapacity, FailureImpact, WHAT_IF_VMS_MAX, WhatIfReport,
-};
-use novacron_protocol::scheduling::cost::UsageReport;
+use novacron_api::scheduling::capacity::{WHAT_IF_VMS_MAX, WhatIfReport};
+use novacron_api::scheduling::cost::UsageReport;
+use novacron_api::vm::VmView;
+use novacron_protocol::capacity::{AdditionImpact, AffectedVm, FailoverCapacity, FailureImpact};
 use serde_json::{Value, json};
 
 use crate::client::{JsonResponse, encode};

@@ -1,13 +1,12 @@
 //! `novacron vm estimate` and `novacron host credentials`.
 
 use clap::Args;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::vm::VmView;
+use novacron_api::host::HostView;
+use novacron_api::image::ImageView;
+use novacron_api::scheduling::cost::{CostComparison, SetCredentials};
+use novacron_api::vm::VmView;
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
-use novacron_protocol::scheduling::cloud::{
-    CloudOffer, CostComparison, CostOption, SecretRef, SetCredentials,
-};
+use novacron_protocol::scheduling::cloud::{CloudOffer, CostOption, SecretRef};
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::{ByteCount, Name};
 

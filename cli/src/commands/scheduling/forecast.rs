@@ -3,12 +3,12 @@
 use std::fmt::Display;
 
 use clap::Subcommand;
-use novacron_protocol::ByteCount;
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::scheduling::forecast::{
-    CapacityForecast, ClusterResource, DemandForecast, HostForecastView, ResourceTrend,
-    RightSizingReport, SizeAdvice, VmForecastView,
+use novacron_api::scheduling::forecast::{
+    CapacityForecast, DemandForecast, HostForecastView, RightSizingReport, VmForecastView,
 };
+use novacron_api::vm::VmView;
+use novacron_protocol::ByteCount;
+use novacron_protocol::scheduling::forecast::{ClusterResource, ResourceTrend, SizeAdvice};
 
 use crate::client::encode;
 use crate::error::CliResult;

@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::scheduling::group::{
-    AutoscalePolicy, InstanceGroupView, InstanceHealth, InstanceList, ScalingMetric,
-};
+use novacron_api::ProblemCode;
+use novacron_api::group::{InstanceGroupView, InstanceList};
+use novacron_protocol::group::{AutoscalePolicy, InstanceHealth, ScalingMetric};
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Value, json};
 

@@ -1,7 +1,6 @@
 //! The tables of `novacron get host-groups` and `get scheduling-policies`.
 
-use novacron_protocol::scheduling::host_group::HostGroupView;
-use novacron_protocol::scheduling::policy::SchedulingPolicyView;
+use novacron_api::scheduling::policy::{HostGroupView, SchedulingPolicyView};
 
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};

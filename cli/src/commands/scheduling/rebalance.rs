@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
+use novacron_api::scheduling::rebalance::{ApplyRebalance, RebalancerView};
 use novacron_protocol::scheduling::rebalance::{
-    ApplyRebalance, DailyWindow, PlannedMove, RebalanceGoal, RebalanceMode, RebalancePlan,
-    RebalancerSettings, RebalancerView,
+    DailyWindow, PlannedMove, RebalanceGoal, RebalanceMode, RebalancePlan, RebalancerSettings,
 };
 use novacron_protocol::{Bitrate, ByteCount, Millis};
 

@@ -4,9 +4,9 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use clap::Args;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::resource::ResourceManifest;
+use novacron_api::ProblemCode;
+use novacron_api::host::HostView;
+use novacron_api::resource::ResourceManifest;
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::rules::{
     AffinityRule, FailureDomain, PlacementRules, SpreadRule, Taint, Toleration,

@@ -4,10 +4,10 @@ use std::str::FromStr;
 use std::thread;
 use std::time::Duration;
 
+use novacron_api::vm::{VmAccepted, VmView};
+use novacron_api::volume::{MoveVolume, VolumeView};
 use novacron_protocol::Name;
-use novacron_protocol::api::vm::{VmAccepted, VmView};
-use novacron_protocol::api::volume::VolumeView;
-use novacron_protocol::storage::disk_move::{MoveDisks, MoveVolume};
+use novacron_protocol::storage::disk_move::MoveDisks;
 
 use crate::client::{ApiRequest, JsonResponse};
 use crate::error::CliResult;

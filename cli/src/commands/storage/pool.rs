@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use novacron_protocol::api::resource::ResourceManifest;
+use novacron_api::pool::StoragePoolView;
+use novacron_api::resource::ResourceManifest;
 use novacron_protocol::storage::pool::{
-    CephKey, PoolBackend, PoolHealth, PoolSettings, PoolState, StoragePoolView,
+    CephKey, DiskCache, PoolBackend, PoolHealth, PoolSettings, PoolState,
 };
-use novacron_protocol::vm::{DiskCache, LocalName};
-use novacron_protocol::{Labels, Name};
+use novacron_protocol::{Labels, LocalName, Name};
 
 use crate::client::ApiRequest;
 use crate::commands::resource::{self, parse_label};

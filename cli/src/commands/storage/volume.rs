@@ -1,8 +1,8 @@
 //! `novacron volume`: manages detached volumes.
 
 use clap::Subcommand;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
+use novacron_api::ProblemCode;
+use novacron_api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_protocol::{ByteCount, Name};
 
 use super::disk_move;

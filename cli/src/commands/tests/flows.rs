@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Mutex;
 
+use novacron_api::{Problem, ProblemCode};
 use novacron_protocol::Digest;
-use novacron_protocol::api::{Problem, ProblemCode};
 use novacron_protocol::storage::image::ImageManifest;
 use serde_json::{Value, json};
 
@@ -91,7 +91,7 @@ fn doctor_reports_damaged_backups() {
         }));
         serde_json::from_value(backup).unwrap()
     };
-    let check = novacron_protocol::api::cluster::doctor::backups;
+    let check = novacron_api::cluster::doctor::backups;
     assert_eq!(check(&[backup("complete")]), None);
     let finding = check(&[backup("complete"), backup("damaged")]).unwrap();
     assert_eq!(finding.text, "1 backup(s) are damaged: default/damaged");

@@ -1,7 +1,7 @@
 //! Tests of `apply`, `diff`, `get` and `delete` with resource kinds that the CLI knows only through
 //! API discovery.
 
-use novacron_protocol::api::{Problem, ProblemCode};
+use novacron_api::{Problem, ProblemCode};
 use serde_json::{Value, json};
 
 use super::flows::{operation, request_lines};

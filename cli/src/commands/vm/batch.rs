@@ -1,8 +1,8 @@
 //! Commands that act on several VMs at once.
 
+use novacron_api::operation::OperationStatus;
+use novacron_api::vm::{VmAccepted, VmView};
 use novacron_protocol::Name;
-use novacron_protocol::api::operation::OperationStatus;
-use novacron_protocol::api::vm::{VmAccepted, VmView};
 use serde_json::json;
 
 use super::{change, summary};

@@ -5,8 +5,8 @@ use std::io::Read as _;
 use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::identity::secret::UserDataView;
+use novacron_api::identity::secret::UserDataView;
+use novacron_api::vm::VmView;
 use novacron_protocol::limits::CLOUD_INIT_BYTES_MAX;
 
 use crate::error::{CliError, CliResult};

@@ -8,10 +8,10 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::AsFd;
 use std::{process, thread};
 
+use novacron_api::vm::VmView;
 use novacron_protocol::ByteCount;
-use novacron_protocol::api::local::LocalRequest;
-use novacron_protocol::api::vm::VmView;
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
+use novacron_protocol::wire::local::LocalRequest;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use signal_hook::consts::{SIGHUP, SIGTERM};
@@ -21,8 +21,7 @@ use crate::client::socket::{ConsoleSocket, SocketMessage};
 use crate::client::{ApiRequest, Client};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::resolve;
-use crate::{output, sanitize};
+use crate::{output, resolve, sanitize};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConsoleArgs {

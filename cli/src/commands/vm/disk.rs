@@ -1,8 +1,8 @@
 //! `novacron vm disk`: attaches, detaches and resizes data disks.
 
 use clap::Subcommand;
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::api::volume::VolumeView;
+use novacron_api::vm::VmView;
+use novacron_api::volume::VolumeView;
 use novacron_protocol::vm::{DiskBus, IoLimits};
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::resource::{SpecChange, UpdatePlan};
-use novacron_protocol::api::vm::{VmAccepted, VmView};
+use novacron_api::ProblemCode;
+use novacron_api::resource::{SpecChange, UpdatePlan};
+use novacron_api::vm::{VmAccepted, VmView};
 use novacron_protocol::vm::ChangeEffect;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
@@ -22,9 +22,8 @@ use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
 use crate::error::{CliError, CliResult};
 use crate::interrupt::IgnoreInterrupt;
 use crate::invocation::Invocation;
-use crate::output;
-use crate::resolve;
 use crate::wait::{self, Detach};
+use crate::{output, resolve};
 
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {

@@ -9,9 +9,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use novacron_api::vm::VmView;
 use novacron_atomic_file::{AtomicFile, Fsync};
-use novacron_protocol::api::vm::{VmStatus, VmView};
 use novacron_protocol::limits::GUEST_CHUNK_BYTES_MAX;
+use novacron_protocol::vm::VmStatus;
 use novacron_protocol::vm::guest_access::{GuestBytes, GuestCommand, GuestFileChunk, GuestProcess};
 use novacron_protocol::{ByteCount, Millis};
 use serde_json::json;
@@ -20,8 +21,8 @@ use crate::client::{ApiRequest, Client, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
-use crate::output::OutputFormat;
-use crate::{output, resolve, sanitize};
+use crate::output::{self, OutputFormat};
+use crate::{resolve, sanitize};
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 //! `novacron vm cdrom`, `vm boot-order` and `vm repin`: change a VM's virtual hardware.
 
 use clap::{Args, Subcommand};
+use novacron_api::image::ImageView;
+use novacron_api::vm::VmView;
 use novacron_protocol::ImageId;
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::vm::VmView;
 use novacron_protocol::vm::CdDrive;
 use serde_json::{Value, json};
 

@@ -1,9 +1,9 @@
 //! `novacron vm import`: creates a VM from an OVA, OVF or VMX file.
 
+use novacron_api::ProblemCode;
+use novacron_api::vm::{StartChoice, VmAccepted, VmView};
 use novacron_import::appliance::{Appliance, SourceHardware, SourceNic};
 use novacron_import::disk::{self, TargetFormat};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::vm::{StartChoice, VmAccepted, VmView};
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, Name};

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::scheduling::group::GROUP_LABEL;
+use novacron_api::vm::VmView;
+use novacron_protocol::group::GROUP_LABEL;
 use serde_json::{Map, Value, json};
 
 use crate::commands::resource::{self, ProjectScope, parse_label};

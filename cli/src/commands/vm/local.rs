@@ -7,8 +7,8 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use novacron_protocol::api::local::{LocalRequest, LocalResponse, LocalVm};
 use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalVm};
 use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
@@ -122,7 +122,7 @@ fn list(invocation: &Invocation, vms: &[LocalVm]) -> String {
 mod tests {
     use super::*;
     use crate::commands::fixture::invocation;
-    use novacron_protocol::api::vm::StopVm;
+    use novacron_protocol::wire::local::StopVm;
     use serde_json::json;
     use std::os::unix::net::UnixListener;
 

@@ -1,8 +1,8 @@
 //! `novacron vm nic`: attaches and detaches NICs.
 
 use clap::Subcommand;
-use novacron_protocol::api::vm::VmView;
-use novacron_protocol::vm::MacAddress;
+use novacron_api::vm::VmView;
+use novacron_protocol::network::mac::MacAddress;
 use serde_json::Value;
 
 use super::edit;

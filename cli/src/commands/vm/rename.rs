@@ -1,7 +1,7 @@
 //! `novacron vm rename`: renames a VM.
 
+use novacron_api::vm::{RenameVm, VmView};
 use novacron_protocol::Name;
-use novacron_protocol::api::vm::{RenameVm, VmView};
 
 use crate::error::CliResult;
 use crate::invocation::Invocation;

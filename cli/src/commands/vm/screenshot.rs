@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use novacron_protocol::api::vm::VmView;
+use novacron_api::vm::VmView;
 
 use crate::client::ApiRequest;
 use crate::error::{CliError, CliResult};

@@ -1,8 +1,8 @@
 //! `novacron vm snapshot`: manages VM snapshots.
 
 use clap::Subcommand;
+use novacron_api::vm::{SnapshotView, TakeSnapshot, VmView};
 use novacron_protocol::Name;
-use novacron_protocol::api::vm::{SnapshotView, TakeSnapshot, VmView};
 
 use super::batch::VmSelector;
 use crate::client::JsonResponse;

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use novacron_protocol::api::image::ImageView;
+use novacron_api::image::ImageView;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value};
 

@@ -3,22 +3,23 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use novacron_protocol::api::migration::MigrationPlan;
-use novacron_protocol::api::resource::{SpecChange, UpdatePlan};
-use novacron_protocol::api::vm::{
-    HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmStatus, VmView,
+use novacron_api::migration::MigrationPlan;
+use novacron_api::resource::{SpecChange, UpdatePlan};
+use novacron_api::vm::{
+    HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmView,
 };
-use novacron_protocol::vm::{ChangeEffect, GuestIdentity, Nic, OnHostShutdown, OsProfile};
+use novacron_protocol::vm::{
+    ChangeEffect, GuestIdentity, Nic, OnHostShutdown, OsProfile, VmStatus,
+};
 use novacron_protocol::{ByteCount, Name};
 
+use super::spec_file::SIZES;
 use crate::commands::scheduling::rules;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::resolve;
 use crate::sanitize::one_line;
-
-use super::spec_file::SIZES;
 
 fn tone(status: VmStatus) -> Tone {
     match status {

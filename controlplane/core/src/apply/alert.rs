@@ -3,10 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::Alert;
-use novacron_protocol::api::metrics::query::SeriesLabels;
-use novacron_protocol::{Name, ObjectId};
+use novacron_protocol::metrics::alert::{Alert, AlertRuleSpec, ReceiverSpec, SilenceSpec};
+use novacron_protocol::metrics::query::SeriesLabels;
+use novacron_protocol::{Name, ObjectId, UtcTime};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -14,8 +13,7 @@ use crate::command::AlertCommand;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::alert::{
-    AlertRuleSpec, FiringAlert, NotificationId, OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX, ReceiverSpec,
-    SilenceSpec, overflow_labels,
+    FiringAlert, NotificationId, OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX, overflow_labels,
 };
 use crate::resources::event::EventKind;
 use crate::store::{DEFAULT_PROJECT, Manifest, Object};

@@ -1,7 +1,7 @@
 //! Raft commands that record alerts and their delivery.
 
-use novacron_protocol::api::metrics::alert::Alert;
-use novacron_protocol::api::metrics::query::SeriesLabels;
+use novacron_protocol::metrics::alert::Alert;
+use novacron_protocol::metrics::query::SeriesLabels;
 use novacron_protocol::{Name, ObjectId};
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! Raft commands of the instance group controller.
 
-use novacron_protocol::scheduling::group::InstanceHealth;
+use novacron_protocol::group::InstanceHealth;
 use novacron_protocol::{LogIndex, ObjectId, VmId};
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,8 @@ use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::storage::pool::DesiredPool;
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{DesiredVm, ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{ByteCount, Generation, HostId, OperationId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! Raft commands that start and record the runs of schedules.
 
-use novacron_protocol::backup::schedule::{JobState, RunReport, ScheduleRun};
+use novacron_protocol::schedule::{JobState, RunReport, ScheduleRun};
 use novacron_protocol::{HostId, ObjectId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! Commands of rolling upgrades. [`super::ClusterCommand::Upgrade`] finalizes one.
 
-use novacron_protocol::api::cluster::upgrade::{
+use novacron_protocol::cluster::upgrade::{
     HealthSample, UpgradeNodeId, UpgradeNodeState, UpgradeRequest,
 };
 use novacron_protocol::{MemberId, ObjectId};

@@ -7,8 +7,8 @@ use novacron_protocol::limits::{
     DESIRED_BYTES_MAX, DESIRED_VM_OVERHEAD_BYTES, REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX,
 };
 use novacron_protocol::storage::pool::PoolHealth;
-use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
-use novacron_protocol::{ByteCount, Name, VcpuCount, VolumeId};
+use novacron_protocol::vm::{DiskOrigin, Nic};
+use novacron_protocol::{ByteCount, LocalName, Name, VcpuCount, VolumeId};
 
 use super::cloud::{self, CloudConflict};
 use super::dedicated::{self, DedicatedShortage};

@@ -3,9 +3,9 @@
 //! Baselines are computed from what the hosts report. libvirt 9.0's own baseline depends on which
 //! host is asked, whereas all members must get the same result.
 
-use novacron_protocol::Labels;
 use novacron_protocol::host::HostPlatform;
-use novacron_protocol::vm::{CPU_MODES, CpuFeatures, LocalName, PlatformPin, TargetState, VmSpec};
+use novacron_protocol::vm::{CPU_MODES, CpuFeatures, PlatformPin, TargetState, VmSpec};
+use novacron_protocol::{Labels, LocalName};
 
 use crate::resources::host::{Host, HostKey};
 use crate::resources::vm::Vm;

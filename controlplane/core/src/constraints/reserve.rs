@@ -5,10 +5,8 @@
 
 use std::cell::OnceCell;
 
+use novacron_protocol::capacity::{AffectedVm, CAPACITY_ROWS_MAX, FailoverCapacity, StandbyHost};
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
-use novacron_protocol::scheduling::capacity::{
-    AffectedVm, CAPACITY_ROWS_MAX, FailoverCapacity, StandbyHost,
-};
 use novacron_protocol::scheduling::rules::{FailureDomain, RuleKind};
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, VmId};

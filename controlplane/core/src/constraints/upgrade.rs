@@ -1,13 +1,12 @@
 //! Validates an upgrade request and divides the nodes into waves.
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::cluster::upgrade::{
+use novacron_protocol::cluster::upgrade::{
     HealthSample, Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState, UpgradePhase,
     UpgradeRequest,
 };
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::wire::upgrade::{PackageInfo, UpgradeComponent, debian_architecture};
-use novacron_protocol::{Labels, Name, ObjectId};
+use novacron_protocol::{Labels, Name, ObjectId, UtcTime};
 
 use crate::command::MemberRelease;
 use crate::outcome::Rejection;

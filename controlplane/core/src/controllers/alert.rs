@@ -11,17 +11,14 @@ mod pool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::{Alert, AlertCondition};
-use novacron_protocol::api::metrics::query::{QueryResult, SeriesLabels};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::{LogIndex, Millis, Name, Timestamp};
+use novacron_protocol::metrics::alert::{Alert, AlertCondition, SilenceSpec};
+use novacron_protocol::metrics::query::{QueryResult, SeriesLabels};
+use novacron_protocol::{LogIndex, Millis, Name, Timestamp, UtcTime};
 
 use self::condition::Findings;
 use crate::command::{AlertCommand, Command};
-use crate::resources::alert::{
-    AlertRule, FiringAlert, RULE_ALERTS_MAX, SilenceSpec, overflow_labels,
-};
+use crate::resources::alert::{AlertRule, FiringAlert, RULE_ALERTS_MAX, overflow_labels};
 use crate::resources::host::Host;
 use crate::state::State;
 

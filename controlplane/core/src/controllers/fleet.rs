@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
-use novacron_protocol::vm::{ObservedVm, lease};
+use novacron_protocol::vm::lease;
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
 use crate::command::{Command, FederationCommand, HostCommand, OperationCommand, VmCommand};

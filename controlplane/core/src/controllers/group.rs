@@ -9,7 +9,7 @@ mod health;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_protocol::scheduling::group::{InstanceGroupSpec, ScalingMetric};
+use novacron_protocol::group::{InstanceGroupSpec, ScalingMetric};
 use novacron_protocol::{HostId, Name, ObjectId, VmId};
 
 use self::autoscale::Autoscaler;

@@ -1,6 +1,6 @@
 //! The leader's part in schedules: its own jobs, reviews, and the runs of VMs that left a host.
 
-use novacron_protocol::backup::schedule::{
+use novacron_protocol::schedule::{
     AttemptStatus, CronTimes, RunKey, RunState, ScheduleRun, ScheduledJob,
 };
 use novacron_protocol::{Millis, Timestamp, VmId};

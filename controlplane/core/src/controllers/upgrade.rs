@@ -12,7 +12,7 @@ mod health;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_protocol::api::cluster::upgrade::{
+use novacron_protocol::cluster::upgrade::{
     Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState as NodeState, UpgradePhase,
 };
 use novacron_protocol::version::Version;

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use novacron_protocol::host::Connectivity;
-use novacron_protocol::identity::project::unless_default;
-use novacron_protocol::scheduling::capacity::{
+use novacron_protocol::capacity::{
     AdditionImpact, AffectedVm, CAPACITY_ROWS_MAX, FailureImpact, HostAddition, WhatIfAddition,
 };
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::scheduling::cost::Money;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, Name, OperationId, VmId};

@@ -1,9 +1,8 @@
 //! Right-sizing advice.
 
-use novacron_protocol::api::vm::VmRef;
 use novacron_protocol::scheduling::forecast::SizeAdvice;
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::{ByteCount, Millis, VcpuCount};
+use novacron_protocol::{ByteCount, Millis, VcpuCount, VmRef};
 
 use super::model::VmForecast;
 use super::profile::HOUR_MS;

@@ -5,15 +5,15 @@ pub(crate) mod defaults;
 use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
-use novacron_protocol::api::metrics::alert::Alert;
-use novacron_protocol::api::metrics::query::SeriesLabels;
+use novacron_protocol::metrics::alert::Alert;
+use novacron_protocol::metrics::query::SeriesLabels;
 use novacron_protocol::version::Version;
 use novacron_protocol::{LogIndex, Name, ObjectId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
 
-pub use novacron_protocol::api::metrics::alert::{AlertRuleSpec, ReceiverSpec, SilenceSpec};
+pub use novacron_protocol::metrics::alert::{AlertRuleSpec, ReceiverSpec, SilenceSpec};
 
 /// Maximum number of firing alerts of one rule, and thus of alerts in one notification.
 pub const RULE_ALERTS_MAX: usize = 100;

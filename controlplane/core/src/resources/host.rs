@@ -12,7 +12,8 @@ use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
 use novacron_protocol::storage::pool::{LockSupport, PoolHealth, PoolReport};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{DesiredVm, ObservedVm, VmSpec, VmState};
+use novacron_protocol::vm::{VmSpec, VmState};
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{
     ByteCount, Digest, Generation, HostId, Labels, Name, ObjectId, OperationId, Timestamp,
     VcpuCount, VmId, VolumeId,

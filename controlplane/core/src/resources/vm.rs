@@ -10,9 +10,7 @@ pub mod replica;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::backup::restore::RestorePurpose;
-use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore};
+use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore, RestorePurpose};
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::federation::recovery::OwnershipClaim;
 use novacron_protocol::host::Connectivity;
@@ -20,14 +18,16 @@ use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::network::NetworkPort;
+use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, DiskRetention, LocalOverride, MacAddress, ObservedVm, OneShotAction,
-    OneShotKind, PlatformPin, StopMode, TargetState, VmSpec, VmState,
+    DiskOrigin, DiskRetention, LocalOverride, OneShotAction, OneShotKind, PlatformPin, StopMode,
+    TargetState, VmSpec, VmState, VmStatus,
 };
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{
     ByteCount, Generation, HostId, Name, ObjectId, Timestamp, VcpuCount, VmId, VolumeId,
 };

@@ -1,13 +1,13 @@
 //! Queries on alert rules, firing alerts, silences and receivers.
 
-use novacron_protocol::api::metrics::alert::Alert;
-use novacron_protocol::api::metrics::query::{LabelMatcher, SeriesLabels};
+use novacron_protocol::metrics::alert::{Alert, ReceiverSpec};
+use novacron_protocol::metrics::query::{LabelMatcher, SeriesLabels};
 use novacron_protocol::{Digest, Labels, LogIndex, Name, ObjectId, Timestamp};
 use uuid::Uuid;
 
 use super::State;
 use crate::resources::alert::defaults::built_in_rules;
-use crate::resources::alert::{AlertOutbox, AlertRule, FiringAlert, ReceiverSpec};
+use crate::resources::alert::{AlertOutbox, AlertRule, FiringAlert};
 use crate::resources::host::Host;
 use crate::resources::identity::secret::SecretSpec;
 use crate::resources::vm::Vm;

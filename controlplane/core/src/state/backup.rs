@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use novacron_protocol::backup::catalog::{BackupState, DesiredBackup};
-use novacron_protocol::backup::view::CoverageStatus;
+use novacron_protocol::backup::catalog::{BackupState, CoverageStatus, DesiredBackup};
 use novacron_protocol::{HostId, Millis, ObjectId, Timestamp, VmId};
 use uuid::Uuid;
 

@@ -8,7 +8,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::network::NetworkPort;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ClusterId, HostId, OperationId, VmId};
 
 use crate::resources::federation::cluster_move::{

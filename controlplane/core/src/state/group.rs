@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::group::InstanceHealth;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::scheduling::group::InstanceHealth;
 use novacron_protocol::scheduling::rules::FailureDomain;
-use novacron_protocol::vm::TargetState;
+use novacron_protocol::vm::{TargetState, VmStatus};
 use novacron_protocol::{ObjectId, VmId};
 
 use super::State;

@@ -1,7 +1,7 @@
 //! Queries on peer clusters and on what they may do.
 
-use novacron_protocol::federation::wire::ForwardedUser;
 use novacron_protocol::identity::access::{AccessKind, TokenScope, Verb};
+use novacron_protocol::wire::federation::ForwardedUser;
 use novacron_protocol::{ClusterId, Digest, Name, UserId};
 
 use super::State;

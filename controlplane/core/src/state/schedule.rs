@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::backup::restore::RestorePurpose;
-use novacron_protocol::backup::schedule::{
-    DesiredSchedule, RunKey, ScheduleAction, ScheduleSettings,
-};
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{DESIRED_BYTES_MAX, VMS_PER_HOST_MAX};
+use novacron_protocol::schedule::{DesiredSchedule, RunKey, ScheduleAction, ScheduleSettings};
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, Millis, Name, ObjectId, VmId};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use novacron_protocol::identity::secret::Sealed;
-use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Digest, Name, UserId};
 
 use super::State;

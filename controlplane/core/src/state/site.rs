@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use novacron_protocol::api::cluster::upgrade::UpgradeNodeId;
+use novacron_protocol::cluster::upgrade::UpgradeNodeId;
 use novacron_protocol::limits::SITE_PEERS_MAX;
 use novacron_protocol::{HostId, ImageId};
 

@@ -31,10 +31,10 @@ use novacron_controlplane_core::resources::operation::{OPERATION_TIMEOUT, Operat
 use novacron_controlplane_core::resources::vm::ObservedState;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{
-    CdDrive, DataDisk, DiskBus, DiskCache, ObservedVm, StopMode, TargetState, VmSpec, VmState,
-};
+use novacron_protocol::vm::{CdDrive, DataDisk, DiskBus, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{

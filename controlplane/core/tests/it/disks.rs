@@ -11,11 +11,12 @@ use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::operation::{MIGRATION_TIMEOUT, OperationStatus};
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{
-    DataDisk, DiskBus, DiskCache, DiskOrigin, DiskRetention, ObservedVm, TargetState, VmSpec,
-    VmState,
+    DataDisk, DiskBus, DiskOrigin, DiskRetention, TargetState, VmSpec, VmState,
 };
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, Generation, Labels, VcpuCount, VolumeId};
 
 use crate::fixture::{self, Fixture, code, event_lines, field, host, name, new_vm, operation, vm};

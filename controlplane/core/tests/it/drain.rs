@@ -10,7 +10,8 @@ use novacron_controlplane_core::scheduler::drain::{self, DrainAction};
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{ObservedVm, OnHostShutdown, StopMode, VmSpec, VmState};
+use novacron_protocol::vm::{OnHostShutdown, StopMode, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, Labels, VmId};
 
 use crate::fixture::{Fixture, host, new_vm, operation, vm};

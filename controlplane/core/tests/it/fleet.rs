@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
-use novacron_controlplane_core::constraints;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::{Command, Envelope};
+use novacron_controlplane_core::{Command, Envelope, constraints};
 use novacron_protocol::host::{Connectivity, HostNetworks, HostSummary, HypervisorHealth};
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{HaPolicy, Nic, ObservedVm, VmState, lease};
+use novacron_protocol::vm::{HaPolicy, Nic, VmState, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, VcpuCount};
 
 use crate::fixture::{self, Fixture, host, vm};

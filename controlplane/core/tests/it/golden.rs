@@ -35,20 +35,19 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_protocol::backup::repository::MaintenanceTask;
 use novacron_protocol::encoding::tagged;
+use novacron_protocol::group::InstanceHealth;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::scheduling::cloud::SecretRef;
-use novacron_protocol::scheduling::group::InstanceHealth;
 use novacron_protocol::scheduling::rebalance::RebalancerSettings;
 use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{
-    ConsoleKind, DataDisk, DesiredVm, LocalOverride, ObservedVm, StopMode, TargetState, VmState,
-};
+use novacron_protocol::vm::{ConsoleKind, DataDisk, LocalOverride, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
     ByteCount, ClusterId, Digest, Generation, LogIndex, MemberId, Millis, ObjectId, RequestId,

@@ -12,10 +12,9 @@ use novacron_controlplane_core::{State, scheduler};
 use novacron_protocol::encoding::codec;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
-use novacron_protocol::vm::{
-    DataDisk, DesiredSet, DiskOrigin, ObservedVm, SignedDesiredSet, StopMode, TargetState, VmSpec,
-    VmState,
-};
+use novacron_protocol::vm::{DataDisk, DiskOrigin, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::wire::desired::{DesiredSet, ObservedVm};
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, Timestamp, VcpuCount};
 use proptest::prelude::*;
 

@@ -17,7 +17,8 @@ use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{HaPolicy, ObservedVm, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{HaPolicy, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use proptest::prelude::*;
 
 use self::hosts::{Hosts, VM};

@@ -302,7 +302,8 @@ fn migrating_to_the_replica_host_drops_the_replica() {
     lab.apply(migrate).unwrap();
     assert_eq!(parts(&lab, 2), [ReplicationSide::Receiver { from: Some(host(1)) }]);
     let entry = lab.state.desired_set(host(2)).unwrap().vms[0].clone();
-    let seen = novacron_protocol::vm::ObservedVm::new(vm(1), entry.revision, VmState::Running);
+    let seen =
+        novacron_protocol::wire::desired::ObservedVm::new(vm(1), entry.revision, VmState::Running);
     lab.apply(HostCommand::Observe { host: host(2), generation: entry.revision, vms: vec![seen] })
         .unwrap();
     assert_eq!((db(&lab.state).status.host, replica_host(&lab)), (Some(host(2)), None));

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use novacron_controlplane_core::apply::RestoreParams;
-use novacron_controlplane_core::command::NewUser;
-use novacron_controlplane_core::command::{ClusterCommand, HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::command::{
+    ClusterCommand, HostCommand, NewUser, VmAction, VmCommand,
+};
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::{ReplicationInterval, ReplicationSide};
-use novacron_protocol::vm::{
-    DataDisk, DesiredSet, DesiredVm, DiskRetention, StopMode, TargetState, VmState,
-};
+use novacron_protocol::vm::{DataDisk, DiskRetention, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Digest, MemberId, Millis, Timestamp, UserId};
 use proptest::prelude::*;
 

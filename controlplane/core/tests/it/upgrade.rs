@@ -10,7 +10,7 @@ use novacron_controlplane_core::command::{
 use novacron_controlplane_core::controllers::upgrade::{self, UpgradeController};
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::image::ImageSpec;
-use novacron_protocol::api::cluster::upgrade::{
+use novacron_protocol::cluster::upgrade::{
     Upgrade, UpgradeNodeId, UpgradeNodeState, UpgradePackage, UpgradePhase, UpgradeRequest,
 };
 use novacron_protocol::host::Connectivity;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, header};
+use novacron_api::{IDEMPOTENCY_KEY_HEADER, ProblemCode};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::resources::identity::access::{Credential, Principal};
 use novacron_controlplane_core::resources::identity::api_token::ApiTokenSpec;
 use novacron_controlplane_core::resources::identity::login::LoginSpec;
 use novacron_controlplane_core::state::credentials::CredentialError;
-use novacron_protocol::api::{IDEMPOTENCY_KEY_HEADER, ProblemCode};
 use novacron_protocol::limits::IDEMPOTENCY_KEY_LEN_MAX;
 use novacron_protocol::{Digest, RequestId, UserId};
 

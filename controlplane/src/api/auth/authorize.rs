@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use super::caller::Caller;

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::resources::identity::login::RefreshDigests;
-use novacron_protocol::wire::join_token::Secret;
+use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::{Name, ObjectId, UserId};
 use uuid::Uuid;
 

@@ -3,13 +3,13 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{Actor, RequestKey};
 use novacron_controlplane_core::resources::identity::access::{
     Credential, Permissions, Principal, added_host_powers,
 };
 use novacron_controlplane_core::resources::user::UserSpec;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::{AccessKind, TokenScope, Verb};
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::vm::VmSpec;

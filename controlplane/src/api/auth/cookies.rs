@@ -5,12 +5,12 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use cookie::time::Duration;
 use cookie::{Cookie, SameSite};
+use novacron_api::ProblemCode;
+use novacron_api::identity::login::TokenPair;
 use novacron_controlplane_core::resources::identity::login::{
     ACCESS_TOKEN_TTL, PASSWORD_LOGIN_TTL,
 };
 use novacron_protocol::Millis;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::identity::login::TokenPair;
 
 use crate::api::http::ApiError;
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::http::StatusCode;
-use novacron_protocol::api::ProblemCode;
+use novacron_api::ProblemCode;
 
 use crate::api::http::ApiError;
 

@@ -11,19 +11,19 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use novacron_controlplane_core::Actor;
-use novacron_protocol::api::{
+use novacron_api::{
     CLUSTER_HEADER, IDEMPOTENCY_KEY_HEADER, INDEX_HEADER, PREFIX, Problem, ProblemCode,
     STALENESS_HEADER,
 };
+use novacron_controlplane_core::Actor;
 use novacron_protocol::federation::peer::AUTO_CLUSTER;
-use novacron_protocol::federation::wire::{
-    FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
-};
 use novacron_protocol::identity::access::Verb;
 use novacron_protocol::identity::audit::RequestOrigin;
 use novacron_protocol::limits::API_BODY_BYTES_MAX;
 use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::federation::{
+    FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
+};
 use novacron_protocol::{ClusterId, Name};
 use tokio_util::io::{ReaderStream, StreamReader};
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use governor::clock::Clock as _;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::resources::identity::project::Project;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::{Digest, Name, ObjectId, UserId};
 use parking_lot::Mutex;
 

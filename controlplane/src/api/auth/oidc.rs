@@ -11,7 +11,10 @@ mod error;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use novacron_protocol::api::ProblemCode;
+pub(crate) use claims::OidcUser;
+use discovery::{CACHE_TTL, CachedMetadata, ProviderMetadata};
+pub use error::OidcError;
+use novacron_api::ProblemCode;
 use oauth2::basic::{
     BasicErrorResponse, BasicRevocationErrorResponse, BasicTokenIntrospectionResponse,
     BasicTokenType,
@@ -32,9 +35,6 @@ use crate::api::http::ApiError;
 use crate::clock::Clock;
 use crate::config::OidcConfig;
 use crate::outbound::{Outbound, OutboundError};
-pub(crate) use claims::OidcUser;
-use discovery::{CACHE_TTL, CachedMetadata, ProviderMetadata};
-pub use error::OidcError;
 
 /// Maximum number of concurrent calls to the provider. Each occupies a thread.
 const CALLS_MAX: usize = 32;

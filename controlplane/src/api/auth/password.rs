@@ -4,8 +4,8 @@
 //! lane. The blocking task owns the permit, so cancelled requests cannot exceed the limit.
 
 use argon2::{Argon2, PasswordHasher as _, PasswordVerifier as _};
+use novacron_api::identity::login::TotpEnrolment;
 use novacron_controlplane_core::resources::user::User;
-use novacron_protocol::identity::login::TotpEnrolment;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::{PASSWORD_LEN_MAX, PASSWORD_LEN_MIN};
 use novacron_protocol::{Timestamp, UserId};

@@ -5,11 +5,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use axum::http::StatusCode;
+use novacron_api::ProblemCode;
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::store::{Object, default_project};
 use novacron_controlplane_core::{Command, Outcome, State};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
 use novacron_protocol::identity::access::Verb;
 use novacron_protocol::{Labels, Name};
 use serde_json::json;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use futures_util::StreamExt as _;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use novacron_api::ProblemCode;
 use novacron_protocol::ByteCount;
-use novacron_protocol::api::ProblemCode;
 use tokio::sync::oneshot;
 
 use super::problem::ApiError;

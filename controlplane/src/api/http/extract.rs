@@ -10,8 +10,8 @@ use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri, header};
 use bytes::Bytes;
+use novacron_api::ProblemCode;
 use novacron_protocol::LogIndex;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, TEXT_LEN_MAX};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::{Path, Segment};
@@ -319,7 +319,8 @@ fn truncate_message(message: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::api::vm::{CreateVm, StopVm};
+    use novacron_api::vm::CreateVm;
+    use novacron_protocol::wire::local::StopVm;
     use proptest::prelude::*;
 
     fn create(spec: &str, more: &str) -> String {

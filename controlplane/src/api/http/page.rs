@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use novacron_protocol::api::common::page_token::{decode, encode};
-use novacron_protocol::api::{Page, ProblemCode};
+use novacron_api::page_token::{decode, encode};
+use novacron_api::{Page, ProblemCode};
 
 use super::extract::QueryParams;
 use super::problem::ApiError;

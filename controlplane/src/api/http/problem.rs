@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use novacron_api::{Problem, ProblemCode};
 use novacron_controlplane_core::{Outcome, Rejection, RejectionCode};
-use novacron_protocol::api::{Problem, ProblemCode};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
 
 use crate::blobs::BlobError;

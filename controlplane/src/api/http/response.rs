@@ -4,8 +4,8 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use novacron_api::{INDEX_HEADER, PREFIX, STALENESS_HEADER};
 use novacron_controlplane_core::State;
-use novacron_protocol::api::{INDEX_HEADER, PREFIX, STALENESS_HEADER};
 use novacron_protocol::{LogIndex, OperationId};
 use serde::Serialize;
 

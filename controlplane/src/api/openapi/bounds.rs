@@ -3,13 +3,13 @@
 //! utoipa's attributes accept only literals, and none on a field whose type is a newtype. These
 //! tables use the same constants as the validation code.
 
-use novacron_protocol::api::blob::BLOB_QUERY_DIGESTS_MAX;
-use novacron_protocol::api::common::search::VmSort;
-use novacron_protocol::api::member::{DEAD_AFTER_MAX, DEAD_AFTER_MIN};
-use novacron_protocol::api::metrics::alert::ALERT_TEXT_LEN_MAX;
-use novacron_protocol::api::metrics::query::{self, QUERY_LABELS_MAX, QUERY_TEXT_LEN_MAX};
-use novacron_protocol::api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX};
+use novacron_api::blob::BLOB_QUERY_DIGESTS_MAX;
+use novacron_api::member::{DEAD_AFTER_MAX, DEAD_AFTER_MIN};
+use novacron_api::search::VmSort;
+use novacron_api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX};
 use novacron_protocol::limits::{self, DISK_MAX, LABEL_LEN_MAX, TEXT_LEN_MAX};
+use novacron_protocol::metrics::alert::ALERT_TEXT_LEN_MAX;
+use novacron_protocol::metrics::query::{self, QUERY_LABELS_MAX, QUERY_TEXT_LEN_MAX};
 use novacron_protocol::{ByteCount, Millis};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -67,7 +67,7 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
         "aggregate" => json!({ "enum": query::Aggregation::VARIANTS }),
         "percentile" => range(0, 100),
         "cpus" => range(limits::VCPUS_MIN, limits::VCPUS_MAX),
-        "query" => json!({ "maxItems": query::BATCH_QUERIES_MAX }),
+        "query" => json!({ "maxItems": novacron_api::metrics::BATCH_QUERIES_MAX }),
         "sort" => json!({ "enum": VmSort::VARIANTS }),
         "top" => range(1, query::QUERY_TOP_MAX),
         "tail_bytes" => range(1, limits::CONSOLE_TAIL_BYTES_MAX),

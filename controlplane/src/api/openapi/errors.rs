@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use axum::http::Method;
-use novacron_protocol::api::common::problem::PROBLEM_MEDIA_TYPE;
-use novacron_protocol::api::{PREFIX, ProblemCode};
+use novacron_api::problem::PROBLEM_MEDIA_TYPE;
+use novacron_api::{PREFIX, ProblemCode};
 use serde_json::{Value, json};
 
 use crate::api::routes::{Route, RouteGroup};

@@ -2,9 +2,9 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::HealthStatus;
-use novacron_protocol::api::resource::KindInfo;
+use novacron_api::ProblemCode;
+use novacron_api::cluster::HealthStatus;
+use novacron_api::resource::KindInfo;
 
 use crate::api::context::SharedApi;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, ShutdownSignal};

@@ -7,11 +7,9 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt as _;
+use novacron_api::ProblemCode;
+use novacron_api::blob::{BLOB_QUERY_DIGESTS_MAX, BlobStored, MissingBlobs, MissingBlobsResponse};
 use novacron_controlplane_core::resources::identity::project::Project;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::blob::{
-    BLOB_QUERY_DIGESTS_MAX, BlobStored, MissingBlobs, MissingBlobsResponse,
-};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::{ByteCount, Digest};

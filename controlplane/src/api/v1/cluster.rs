@@ -8,14 +8,14 @@ pub(super) mod overview;
 mod prometheus;
 pub(super) mod upgrade;
 
+use novacron_api::ProblemCode;
+use novacron_api::cluster::doctor::{self, DoctorView};
+use novacron_api::cluster::{ClusterView, ProtocolVersions};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
 use novacron_controlplane_core::resources::backup::schedule::ScheduleSpec;
 use novacron_controlplane_core::resources::image::ImageSpec;
 use novacron_controlplane_core::resources::member::MemberSpec;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::doctor::{self, DoctorView};
-use novacron_protocol::api::cluster::{ClusterView, ProtocolVersions};
 use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::network::NetworkSpec;

@@ -4,19 +4,16 @@ mod cloud;
 mod domain;
 mod drain;
 
+use novacron_api::host::{ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{FailoverScope, HostCommand};
 use novacron_controlplane_core::resources::host::{Host, HostSpec};
-use novacron_protocol::api::host::{
-    ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms,
-};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use super::view;
 use crate::api::context::Api;
-use crate::api::crud;
 use crate::api::crud::handlers::respond_with_target;
-use crate::api::crud::{ApiKind, Updatable};
+use crate::api::crud::{self, ApiKind, Updatable};
 use crate::api::http::extract::{bad_header, check_reason};
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;

@@ -4,14 +4,12 @@ pub(super) mod import;
 mod replicate;
 
 use axum::http::StatusCode;
+use novacron_api::ProblemCode;
+use novacron_api::image::{CreateImage, ImageAccepted, ImageSpec as ImageInput, ImageView};
+use novacron_api::resource::ResourceManifest;
 use novacron_controlplane_core::command::{ImageCommand, NewImage};
 use novacron_controlplane_core::resources::image::{Image, ImageSpec};
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::{
-    CreateImage, ImageAccepted, ImageSpec as ImageInput, ImageView,
-};
-use novacron_protocol::api::resource::ResourceManifest;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::image::{ImageBoot, ImageManifest};
@@ -19,9 +17,8 @@ use novacron_protocol::{ImageId, Labels, Name};
 
 use super::{blob, view};
 use crate::api::context::Api;
-use crate::api::crud;
 use crate::api::crud::handlers::check_unchanged;
-use crate::api::crud::{ApiKind, Updatable};
+use crate::api::crud::{self, ApiKind, Updatable};
 use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::{AppliedChange, RequestContext};

@@ -1,25 +1,25 @@
 //! Handlers for `/members`, leadership transfer and autopilot.
 
+use novacron_api::ProblemCode;
+use novacron_api::member::{
+    AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN, LeadershipTransferred, MemberRole,
+    MemberView, TransferLeadership,
+};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_controlplane_core::resources::member::{
     Member, MemberRole as CoreMemberRole, MemberSpec,
 };
 use novacron_protocol::MemberId;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::member::{
-    AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN, LeadershipTransferred, MemberRole,
-    MemberView, TransferLeadership,
-};
 use novacron_protocol::identity::access::AccessKind;
 
 use super::view;
 use crate::api::context::Api;
-use crate::api::crud::ApiKind;
+use crate::api::crud::{self, ApiKind};
+use crate::api::find;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
-use crate::api::{crud, find};
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<MemberSpec>()

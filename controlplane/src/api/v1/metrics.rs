@@ -7,15 +7,16 @@ mod scrape;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_api::ProblemCode;
+use novacron_api::metrics::{BATCH_QUERIES_MAX, MetricNames, QueryBatch};
 use novacron_controlplane_core::State;
-use novacron_protocol::api::metrics::query::{
-    Aggregation, BATCH_QUERIES_MAX, LabelMatcher, MetricNames, QUERY_DURATION_MS_MAX,
-    QUERY_WINDOW_MS_DEFAULT, QueryBatch, QueryRange, QueryResult, SeriesQuery, WindowFunction,
-};
-use novacron_protocol::api::{ProblemCode, UtcTime};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::ProjectSpec;
-use novacron_protocol::{Name, Timestamp};
+use novacron_protocol::metrics::query::{
+    Aggregation, LabelMatcher, QUERY_DURATION_MS_MAX, QUERY_WINDOW_MS_DEFAULT, QueryRange,
+    QueryResult, SeriesQuery, WindowFunction,
+};
+use novacron_protocol::{Name, Timestamp, UtcTime};
 use novacron_tsdb::query::QueryError;
 use strum::VariantArray as _;
 

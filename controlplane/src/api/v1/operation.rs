@@ -2,23 +2,22 @@
 
 use std::time::Duration;
 
+use novacron_api::Page;
+use novacron_api::operation::{OperationStatus, OperationView, WAIT_MS_MAX};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::OperationCommand;
 use novacron_controlplane_core::resources::operation::{
     Operation, OperationSpec, OperationSubject,
 };
 use novacron_protocol::OperationId;
-use novacron_protocol::api::Page;
-use novacron_protocol::api::operation::{OperationStatus, OperationView, WAIT_MS_MAX};
 use novacron_protocol::identity::access::AccessKind;
 
 use super::backup::catalog;
 use super::view;
 use super::vm::migration;
 use crate::api::context::{Api, SharedApi};
-use crate::api::crud;
-use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{ListQuery, respond_with_target};
+use crate::api::crud::{self, ApiKind};
 use crate::api::http::{ApiResponse, ApiResult, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};

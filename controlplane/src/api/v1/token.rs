@@ -1,28 +1,28 @@
 //! Handlers for `/tokens`: join tokens for hosts and members.
 
 use axum::http::StatusCode;
+use novacron_api::ProblemCode;
+use novacron_api::token::{
+    CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
+};
 use novacron_controlplane_core::command::{Command, Manifest};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::resources::token::{Token, TokenSpec};
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::token::{
-    CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
-};
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::{DialAddress, TokenId};
 
 use super::view;
 use crate::api::context::Api;
-use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::secret_already_returned;
+use crate::api::crud::{self, ApiKind};
 use crate::api::http::problem::check_fields;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
+use crate::api::random;
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
-use crate::api::{crud, random};
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<TokenSpec>()

@@ -1,6 +1,14 @@
 //! Converts objects of the replicated state to their API representations, for use by the handlers
 //! of several resource kinds.
 
+use novacron_api::event::{EventView, ObjectView};
+use novacron_api::ha::HaView;
+use novacron_api::host::{HostSpec, HostView, PoolView};
+use novacron_api::member::MemberRef;
+use novacron_api::migration::{MigrationPhase, MigrationView};
+use novacron_api::operation::{OperationRef, OperationStatus, OperationView, SubjectView};
+use novacron_api::resource::ResourceMeta;
+use novacron_api::vm::{ObservedView, ReplicaView, VmView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::constraints::dedicated;
 use novacron_controlplane_core::resources::ResourceId;
@@ -13,19 +21,9 @@ use novacron_controlplane_core::resources::operation::{
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
 use novacron_controlplane_core::store::Metadata;
-use novacron_protocol::api::event::{EventView, ObjectView};
-use novacron_protocol::api::ha::HaView;
-use novacron_protocol::api::host::{HostRef, HostSpec, HostView, PoolView, ResourceAmounts};
-use novacron_protocol::api::member::MemberRef;
-use novacron_protocol::api::migration::{MigrationPhase, MigrationView};
-use novacron_protocol::api::operation::{
-    OperationRef, OperationStatus, OperationView, SubjectView,
-};
-use novacron_protocol::api::resource::ResourceMeta;
-use novacron_protocol::api::vm::{ObservedView, ReplicaView, VmRef, VmView};
-use novacron_protocol::host::HostCapacity;
+use novacron_protocol::host::{HostCapacity, ResourceAmounts};
 use novacron_protocol::vm::VmState;
-use novacron_protocol::{ByteCount, Name, VcpuCount};
+use novacron_protocol::{ByteCount, HostRef, Name, VcpuCount, VmRef};
 
 pub(crate) fn meta<Id: Copy>(meta: &Metadata<Id>) -> ResourceMeta<Id> {
     let Metadata { id, project, name, labels, generation, created_at, owner } = meta.clone();

@@ -13,32 +13,31 @@ mod side_effects;
 mod snapshot;
 pub(super) mod user_data;
 
+use action::accepted_with;
+use novacron_api::Page;
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
+use novacron_api::vm::{
+    CloneVm, CreateVm, PlacementExplanation, RenameVm, StartChoice, VmAccepted, VmDryRun, VmView,
+};
 use novacron_controlplane_core::command::{NewClone, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::state::selection::VmFilter;
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::api::Page;
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
-use novacron_protocol::api::vm::{
-    CloneVm, CreateVm, PlacementExplanation, RenameVm, StartChoice, VmAccepted, VmDryRun, VmStatus,
-    VmView,
-};
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::limits::PAGE_LIMIT_DEFAULT;
-use novacron_protocol::vm::{VmSpec, VmState};
+use novacron_protocol::vm::{VmSpec, VmState, VmStatus};
 use novacron_protocol::{Labels, Name, VmId};
 
 use super::view;
 use crate::api::context::Api;
-use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{ListQuery, check_unchanged};
+use crate::api::crud::{self, ApiKind};
 use crate::api::http::problem::check_fields;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
-use crate::api::{crud, diff, find};
-use action::accepted_with;
+use crate::api::{diff, find};
 
 pub(super) fn group() -> RouteGroup {
     let changes = routes![

@@ -10,7 +10,7 @@ use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::store::DEFAULT_PROJECT;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::Clock;
-use novacron_protocol::api::metrics::alert::{Alert, ReceiverSpec, ReceiverTarget};
+use novacron_protocol::metrics::alert::{Alert, ReceiverSpec, ReceiverTarget};
 use novacron_protocol::{Name, ObjectId};
 use tokio::time::{Instant, sleep};
 

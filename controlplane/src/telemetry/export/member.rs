@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use novacron_controlplane_core::forecast::trend::cluster_usage;
-use novacron_protocol::api::metrics::alert::ReceiverSpec;
+use novacron_protocol::metrics::alert::ReceiverSpec;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;

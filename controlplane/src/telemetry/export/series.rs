@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use novacron_protocol::Timestamp;
-use novacron_protocol::api::metrics::query::SeriesLabels;
+use novacron_protocol::metrics::query::SeriesLabels;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{Batch, MISSING, Metric};
 use novacron_tsdb::query::Labeler;

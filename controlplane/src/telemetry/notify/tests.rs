@@ -3,7 +3,7 @@
 use axum::Router;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use novacron_protocol::api::metrics::alert::AlertSeverity;
+use novacron_protocol::metrics::alert::AlertSeverity;
 use ring::hmac;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;

@@ -3,10 +3,10 @@
 //! The kinds come from `GET /kinds` and their sample manifests from the OpenAPI document, so a new
 //! kind that uses the generic CRUD handlers is covered without a change here.
 
+use novacron_api::resource::{KindInfo, ResourceMeta, ResourceVerb};
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{Manifest, PeerCommand};
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
-use novacron_protocol::api::resource::{KindInfo, ResourceMeta, ResourceVerb};
 use novacron_protocol::federation::peer::PeerContact;
 use novacron_protocol::{ClusterId, ObjectId};
 use serde_json::{Value, json};

@@ -3,7 +3,8 @@
 use flate2::read::GzDecoder;
 use novacron_controlplane_core::command::HostCommand;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::ObservedVm;
 use serde_json::{Value, json};
 
 use super::fixture::{TestMember, TestRequest, TestResponse};

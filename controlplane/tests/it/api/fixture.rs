@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use novacron_api::Problem;
 use novacron_controlplane::api::auth::oidc::OidcProvider;
 use novacron_controlplane::api::{self, ApiContext};
 use novacron_controlplane::audit::AuditArchive;
@@ -33,7 +34,6 @@ use novacron_controlplane_core::command::{
 use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
-use novacron_protocol::api::Problem;
 use novacron_protocol::backup::catalog::{
     BackupOrigin, BackupOutcome, BackupReport, DesiredBackup,
 };
@@ -45,7 +45,8 @@ use novacron_protocol::storage::image::{
 };
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{SUPPORTED, Version};
-use novacron_protocol::vm::{ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{

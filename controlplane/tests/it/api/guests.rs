@@ -1,7 +1,8 @@
 //! Tests of cloud-init and firmware checks, forced stops and guest access through the API.
 
 use novacron_controlplane_core::command::HostCommand;
-use novacron_protocol::vm::{ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{HostId, VmId};
 use serde_json::{Value, json};
 

@@ -10,8 +10,8 @@ use std::sync::{Arc, LazyLock, RwLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use novacron_api::{INDEX_HEADER, PREFIX};
 use novacron_backup::{BackupKey, BackupWriter};
-use novacron_protocol::api::{INDEX_HEADER, PREFIX};
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };

@@ -1,6 +1,6 @@
 //! Aggregation and ranking of series.
 
-use novacron_protocol::api::metrics::query::{Aggregation, ResultSeries};
+use novacron_protocol::metrics::query::{Aggregation, ResultSeries};
 
 use super::window::weighted_percentile;
 

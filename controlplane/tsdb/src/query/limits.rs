@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bincode::{Decode, Encode};
-use novacron_protocol::api::metrics::query::InvalidQuery;
+use novacron_protocol::metrics::query::InvalidQuery;
 
 /// Error running a query.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]

@@ -2,11 +2,10 @@
 
 use std::sync::LazyLock;
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::query::{LabelMatcher, WindowFunction};
 use novacron_protocol::encoding::codec;
+use novacron_protocol::metrics::query::{LabelMatcher, WindowFunction};
 use novacron_protocol::wire::telemetry::{Batch, MISSING, Metric, MetricKind, Tier};
-use novacron_protocol::{ByteCount, MemberId};
+use novacron_protocol::{ByteCount, MemberId, UtcTime};
 use proptest::prelude::*;
 use proptest::sample::select;
 

@@ -2,7 +2,7 @@
 
 use bincode::{Decode, Encode};
 use novacron_protocol::Timestamp;
-use novacron_protocol::api::metrics::query::WindowFunction;
+use novacron_protocol::metrics::query::WindowFunction;
 use novacron_protocol::wire::telemetry::{Metric, TimeSpan};
 
 use crate::store::{HourSummary, SeriesData};

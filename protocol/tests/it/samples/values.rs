@@ -6,28 +6,29 @@ use novacron_protocol::backup::catalog::{
 use novacron_protocol::host::{
     HostCapacity, HostCpu, HostInventory, HostNetworks, HostPlatform, PoolCapacity, SecureBootKeys,
 };
+use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::migration::{MigrationRole, MigrationTarget};
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile, ManifestFile};
+use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
-use novacron_protocol::vm::HardwareVersion;
 use novacron_protocol::vm::{
-    CdDrive, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions,
-    DiskOrigin, DiskRetention, DisplayKind, Firmware, HaPolicy, IoLimits, LocalName, LocalOverride,
-    Nic, NicModel, ObservedVm, OnDisconnect, OnDrift, OneShotAction, OneShotKind, PlatformPin,
-    StopMode, TargetState, VmSpec, VmState,
+    CdDrive, CloudInit, DataDisk, DiskBus, DiskOptions, DiskOrigin, DiskRetention, DisplayKind,
+    Firmware, HaPolicy, HardwareVersion, IoLimits, LocalOverride, Nic, NicModel, OnDisconnect,
+    OnDrift, OneShotAction, OneShotKind, PlatformPin, StopMode, TargetState, VmSpec, VmState,
 };
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::wire::join::{JoinRequest, MemberAddress, MemberAddresses};
-use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::raft::{
     EntryKind, RaftConfiguration, RaftEntry, RaftMessage, RaftMessageKind, SnapshotMeta,
 };
 use novacron_protocol::wire::telemetry::TimeSpan;
 use novacron_protocol::{
-    ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId, Millis,
-    Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
+    ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LocalName, LogIndex,
+    MemberId, Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
 };
 use uuid::Uuid;
 

@@ -10,8 +10,8 @@ use novacron_controlplane_core::resources::event::{EventKind, EventScope};
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::member::{Member, MemberRole};
 use novacron_controlplane_core::resources::vm::Vm;
+use novacron_protocol::group::InstanceGroupSpec;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::scheduling::group::InstanceGroupSpec;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{LogIndex, MemberId, OperationId};
 

@@ -5,7 +5,7 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::vm::migration::Phase;
-use novacron_protocol::scheduling::group::InstanceGroupSpec;
+use novacron_protocol::group::InstanceGroupSpec;
 use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain};
 
 use super::{Invariant, Violation};

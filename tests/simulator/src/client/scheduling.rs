@@ -5,7 +5,7 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::RebalanceCommand;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::store::Manifest;
-use novacron_protocol::scheduling::group::{AutoscalePolicy, GroupSpread, InstanceGroupSpec};
+use novacron_protocol::group::{AutoscalePolicy, GroupSpread, InstanceGroupSpec};
 use novacron_protocol::scheduling::rebalance::{RebalanceMode, RebalancerSettings};
 use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain, Taint, Toleration};
 use novacron_protocol::vm::VmSpec;

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use novacron_agent_core::HostReconciler;
 use novacron_protocol::VmId;
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::vm::lease::{self, FENCE_MARGIN, KILL_MARGIN};
-use novacron_protocol::vm::{DesiredVm, TargetState};
+use novacron_protocol::wire::desired::DesiredVm;
 
 #[derive(Debug, Default)]
 pub(super) struct Fencer {

@@ -14,8 +14,8 @@ use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::controllers::upgrade;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
+use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 
 use super::calls::DriverResponse;

@@ -7,8 +7,8 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Context, Result, ensure};
+    use novacron_api::backup::BackupView;
     use novacron_protocol::backup::catalog::{BackupConsistency, BackupState};
-    use novacron_protocol::backup::view::BackupView;
     use novacron_tests::lab::guest::Guest;
     use novacron_tests::lab::hypervisor::{Driver, qemu_pids, virsh};
     use novacron_tests::lab::testing::{self, CpuLoad};

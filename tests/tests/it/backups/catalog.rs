@@ -6,9 +6,9 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Context, Result, ensure};
+    use novacron_api::backup::BackupView;
     use novacron_protocol::ByteCount;
     use novacron_protocol::backup::catalog::{BackupConsistency, BackupState};
-    use novacron_protocol::backup::view::BackupView;
     use novacron_tests::lab::hypervisor::{Driver, virsh};
     use novacron_tests::lab::testing::{self, CpuLoad};
     use novacron_tests::lab::{Lab, Plan, process};

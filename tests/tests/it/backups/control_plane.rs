@@ -1,15 +1,14 @@
 //! Restores the control plane from a stale backup after losing all members. Hosts reconnect and
 //! resync without disturbing any VM, and ignore surviving members of the old cluster.
 
-use std::fs;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::{VmStatus, VmView};
+use novacron_api::vm::VmView;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::TargetState;
+use novacron_protocol::vm::{TargetState, VmStatus};
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::testing::{self, CpuLoad};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use novacron_agent::journal::JournalStore;
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::testing::{CpuLoad, as_root};
 use novacron_tests::lab::{Lab, Plan, agent, binaries, process};

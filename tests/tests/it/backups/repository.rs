@@ -4,8 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use novacron_api::backup::BackupView;
 use novacron_protocol::backup::catalog::BackupState;
-use novacron_protocol::backup::view::BackupView;
 use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};

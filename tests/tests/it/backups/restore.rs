@@ -6,7 +6,7 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Context, Result, ensure};
-    use novacron_protocol::api::vm::VmStatus;
+    use novacron_protocol::vm::VmStatus;
     use novacron_tests::lab::agent::Host;
     use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::testing::{self, CpuLoad};

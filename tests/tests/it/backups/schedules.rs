@@ -7,8 +7,9 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Result, ensure};
-    use novacron_protocol::api::vm::SnapshotView;
-    use novacron_protocol::backup::schedule::{RunList, RunState};
+    use novacron_api::schedule::RunList;
+    use novacron_api::vm::SnapshotView;
+    use novacron_protocol::schedule::RunState;
     use novacron_protocol::vm::TargetState;
     use novacron_tests::lab::fleet::Fleet;
     use novacron_tests::lab::guest::{self, Guest};

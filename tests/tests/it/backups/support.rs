@@ -1,7 +1,7 @@
 //! Helpers that the backup tests share.
 
 use anyhow::Result;
-use novacron_protocol::backup::view::BackupView;
+use novacron_api::backup::BackupView;
 use novacron_tests::lab::Lab;
 
 /// Backs `vm` up, waits, and returns the complete backup.

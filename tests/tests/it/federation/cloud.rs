@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::process::{self, Daemon};
 use novacron_tests::lab::testing::{self, CpuLoad};

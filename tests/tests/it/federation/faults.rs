@@ -6,7 +6,7 @@ mod long {
     use std::{env, fs, thread};
 
     use anyhow::{Context, Result, ensure};
-    use novacron_protocol::api::vm::VmStatus;
+    use novacron_protocol::vm::VmStatus;
     use novacron_tests::lab::Lab;
     use novacron_tests::lab::counter::CounterVm;
     use novacron_tests::lab::federation::{Federation, FederationPlan, with_federation};

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
-use anyhow::{Result, ensure};
-use novacron_protocol::api::host::ResourceAmounts;
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::api::vm::VmView;
-use novacron_tests::lab::Lab;
+use anyhow::{Context, Result, ensure};
+use novacron_api::vm::VmView;
+use novacron_protocol::host::ResourceAmounts;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::counter::CounterVm;
 use novacron_tests::lab::federation::{Federation, FederationPlan, with_federation};
-use novacron_tests::lab::guest;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::testing::CpuLoad;
+use novacron_tests::lab::{Lab, guest};
 use novacron_tests::wait;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(180);

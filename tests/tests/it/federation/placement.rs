@@ -5,8 +5,8 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Context, Result, ensure};
-    use novacron_protocol::federation::placement::ReservationView;
-    use novacron_protocol::federation::view::{FederatedCluster, FederatedVm};
+    use novacron_api::federation::placement::ReservationView;
+    use novacron_api::federation::view::{FederatedCluster, FederatedVm};
     use novacron_tests::lab::federation::{FederationPlan, with_federation};
     use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::testing::CpuLoad;

@@ -4,7 +4,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::federation::recovery::{RecoveryPlanView, RecoveryRole, RecoveryState};
+use novacron_api::federation::recovery::{RecoveryPlanView, RecoveryRole};
+use novacron_protocol::federation::recovery::RecoveryState;
 use novacron_tests::lab::federation::{FederationPlan, with_federation};
 use novacron_tests::lab::hypervisor::{Driver, qemu_pids};
 use novacron_tests::lab::testing::CpuLoad;

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::testing::{CpuLoad, with_lab};
 use novacron_tests::lab::{Lab, Plan, guest};

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::api::vm::VmStatus::{Running, Stopped};
+use novacron_protocol::vm::VmStatus::{Running, Stopped};
 use novacron_tests::lab::guest;
 use novacron_tests::lab::testing::TWO_HOSTS;
 use novacron_tests::wait;

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::api::dwcp::DwcpStatus;
+use novacron_api::dwcp::DwcpStatus;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{CpuLoad, TWO_HOSTS, with_lab};
 use novacron_tests::lab::{Lab, Plan};

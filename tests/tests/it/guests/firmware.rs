@@ -113,7 +113,7 @@ mod long {
     use std::io::Write as _;
     use std::os::unix::fs::OpenOptionsExt as _;
 
-    use novacron_protocol::api::vm::VmStatus;
+    use novacron_protocol::vm::VmStatus;
     use novacron_tests::lab::Plan;
     use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::testing::{self, CpuLoad};

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::virsh;
 use novacron_tests::lab::testing::TWO_HOSTS;
 use novacron_tests::lab::{Lab, guest, process};

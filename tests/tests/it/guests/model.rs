@@ -15,14 +15,13 @@ use std::env;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::Plan;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng as _, SeedableRng};
-
 use state::Model;
 use steps::{FAULT_WEIGHTS, Verb, WEIGHTS};
 

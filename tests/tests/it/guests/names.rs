@@ -1,7 +1,7 @@
 //! Renames VMs on real libvirt.
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::testing;
 
 #[test]

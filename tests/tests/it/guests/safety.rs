@@ -7,9 +7,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::api::volume::VolumeView;
+use novacron_api::volume::VolumeView;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};

@@ -6,7 +6,7 @@ mod long {
     use std::time::{Duration, Instant};
 
     use anyhow::{Context as _, Result};
-    use novacron_protocol::api::user::UserCreated;
+    use novacron_api::user::UserCreated;
     use novacron_tests::lab::fleet::Fleet;
     use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::testing::{self, CpuLoad};

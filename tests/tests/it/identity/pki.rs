@@ -5,8 +5,9 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use novacron_api::identity::ca::CaView;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::identity::pki::{CaPhase, CaView};
+use novacron_protocol::identity::pki::CaPhase;
 use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};

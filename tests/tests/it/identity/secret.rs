@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use novacron_protocol::identity::secret::KeyringView;
+use novacron_api::identity::secret::KeyringView;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::process::{self, Daemon};

@@ -5,15 +5,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::TargetState;
+use novacron_protocol::vm::{TargetState, VmStatus};
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
-use novacron_tests::lab::process;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
 
 #[test]

@@ -5,9 +5,9 @@ use std::env;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::{ObservedView, VmStatus};
+use novacron_api::vm::ObservedView;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::VmState;
+use novacron_protocol::vm::{VmState, VmStatus};
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::testing::{self, CpuLoad};

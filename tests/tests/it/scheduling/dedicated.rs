@@ -4,8 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::scheduling::dedicated::CpuSet;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};

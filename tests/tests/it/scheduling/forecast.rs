@@ -4,7 +4,7 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Result, ensure};
-    use novacron_protocol::scheduling::forecast::{CapacityForecast, VmForecastView};
+    use novacron_api::scheduling::forecast::{CapacityForecast, VmForecastView};
     use novacron_tests::lab::Plan;
     use novacron_tests::lab::fleet::Fleet;
     use novacron_tests::lab::hypervisor::Driver;

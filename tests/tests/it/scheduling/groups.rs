@@ -6,7 +6,7 @@ mod long {
     use std::time::Duration;
 
     use anyhow::Result;
-    use novacron_protocol::scheduling::group::InstanceGroupView;
+    use novacron_api::group::InstanceGroupView;
     use novacron_tests::lab::fleet::Fleet;
     use novacron_tests::lab::guest::Guest;
     use novacron_tests::lab::hypervisor::Driver;

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{CpuLoad, TWO_HOSTS, with_lab};

@@ -5,7 +5,8 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Result, ensure};
-    use novacron_protocol::scheduling::rebalance::{MoveReason, RebalancePlan, RebalancerView};
+    use novacron_api::scheduling::rebalance::RebalancerView;
+    use novacron_protocol::scheduling::rebalance::{MoveReason, RebalancePlan};
     use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::testing::{self, CpuLoad};
     use novacron_tests::lab::{Plan, guest};

@@ -4,7 +4,7 @@ mod integrations {
     use std::time::Duration;
 
     use anyhow::{Context, Result, ensure};
-    use novacron_protocol::api::vm::VmStatus;
+    use novacron_protocol::vm::VmStatus;
     use novacron_tests::lab::agent::Host;
     use novacron_tests::lab::ceph::{ADDRESS, Ceph};
     use novacron_tests::lab::hypervisor::{self, Driver};

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::{SnapshotView, VmStatus};
+use novacron_api::vm::SnapshotView;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::storage::pool::StoragePoolView;
+use novacron_api::pool::StoragePoolView;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
@@ -119,7 +119,7 @@ fn firmware_fails_over(lab: &mut Lab, pool: &str) -> Result<()> {
     run(lab, "vm snapshot create box new; vm start box")?;
     lab.hosts[lost].power_off()?;
     wait::for_true("the failover", LIMIT, || Ok(host()? != lost))?;
-    fleet.wait_state("box", novacron_protocol::api::vm::VmStatus::Running, LIMIT)?;
+    fleet.wait_state("box", novacron_protocol::vm::VmStatus::Running, LIMIT)?;
     assert_eq!(state(lab)?[0][at], 7);
     run(lab, "vm stop box --force; vm snapshot revert box old")?;
     ensure!(state(lab)?.eq(&old), "the snapshot lost its firmware state");

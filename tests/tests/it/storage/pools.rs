@@ -5,7 +5,7 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Context as _, Result, ensure};
-    use novacron_protocol::api::vm::VmStatus;
+    use novacron_protocol::vm::VmStatus;
     use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::testing::{self, CpuLoad};
     use novacron_tests::lab::{Lab, Plan};

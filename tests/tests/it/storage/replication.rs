@@ -5,7 +5,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::{ReplicaView, VmStatus};
+use novacron_api::vm::ReplicaView;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};

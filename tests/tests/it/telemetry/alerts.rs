@@ -5,7 +5,7 @@ mod integrations {
     use std::time::Duration;
 
     use anyhow::{Context as _, Result, ensure};
-    use novacron_protocol::api::metrics::alert::AlertView;
+    use novacron_protocol::metrics::alert::AlertView;
     use novacron_tests::lab::Lab;
     use novacron_tests::lab::monitoring::MonitoringServer;
     use novacron_tests::wait;

@@ -5,7 +5,7 @@ mod integrations {
     use std::{env, fs, thread};
 
     use anyhow::{Context as _, Result, ensure};
-    use novacron_protocol::api::metrics::query::QueryResult;
+    use novacron_protocol::metrics::query::QueryResult;
     use novacron_tests::lab::monitoring::{MonitoringServer, promtool};
     use novacron_tests::lab::network::member_address;
     use novacron_tests::lab::{Lab, process};

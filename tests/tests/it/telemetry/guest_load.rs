@@ -5,7 +5,7 @@ mod long {
     use std::time::Duration;
 
     use anyhow::{Result, ensure};
-    use novacron_protocol::api::metrics::QueryResult;
+    use novacron_protocol::metrics::QueryResult;
     use novacron_tests::lab::Plan;
     use novacron_tests::lab::fleet::Fleet;
     use novacron_tests::lab::hypervisor::Driver;

@@ -4,10 +4,9 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use novacron_protocol::Timestamp;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::QueryResult;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::metrics::QueryResult;
+use novacron_protocol::{Timestamp, UtcTime};
 use novacron_tests::lab::Lab;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::member::Member;

@@ -3,8 +3,8 @@
 mod integrations {
     use std::sync::atomic::AtomicBool;
 
-    use novacron_protocol::api::UtcTime;
-    use novacron_protocol::api::metrics::query::{
+    use novacron_protocol::UtcTime;
+    use novacron_protocol::metrics::query::{
         Aggregation, QueryRange, SeriesLabels, SeriesQuery, WindowFunction,
     };
     use novacron_protocol::wire::hello::Peer;

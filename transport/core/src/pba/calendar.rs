@@ -89,7 +89,7 @@ impl LocalTime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::api::common::time::UtcTime;
+    use novacron_protocol::UtcTime;
     use proptest::prelude::*;
 
     fn at(text: &str) -> Timestamp {

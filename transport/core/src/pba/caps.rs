@@ -162,7 +162,7 @@ fn exact(rate: Bitrate) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::api::common::time::UtcTime;
+    use novacron_protocol::UtcTime;
 
     fn at(text: &str) -> Timestamp {
         text.parse::<UtcTime>().unwrap().0

@@ -74,7 +74,7 @@ impl QuotaMeter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::api::common::time::UtcTime;
+    use novacron_protocol::UtcTime;
     use proptest::prelude::*;
 
     fn at(text: &str) -> Timestamp {

@@ -3,9 +3,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use novacron_protocol::api::common::time::UtcTime;
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::{Bitrate, ByteCount, Timestamp};
+use novacron_protocol::{Bitrate, ByteCount, Timestamp, UtcTime};
 use proptest::prelude::*;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::SeedableRng as _;

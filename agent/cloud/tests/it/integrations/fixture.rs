@@ -13,7 +13,7 @@ use novacron_cloud_agent::config::CloudSettings;
 use novacron_cloud_agent::driver::CloudHypervisor;
 use novacron_cloud_agent::ec2::Ec2;
 use novacron_protocol::scheduling::cloud::{CloudCredentials, DesiredCloud};
-use novacron_protocol::vm::{DesiredSet, DesiredVm};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Digest, HostId, ImageId, VcpuCount, VmId};
 use serde::Deserialize;
 use serde_json::{Value, json};

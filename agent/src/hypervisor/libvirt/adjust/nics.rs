@@ -3,7 +3,8 @@
 use std::thread;
 use std::time::Instant;
 
-use novacron_protocol::vm::{LocalName, MacAddress};
+use novacron_protocol::LocalName;
+use novacron_protocol::network::mac::MacAddress;
 use virt::domain::{Domain, DomainState};
 use virt::sys;
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use novacron_atomic_file::{AtomicFile, Fsync};
-use novacron_protocol::api::UtcTime;
+use novacron_protocol::UtcTime;
 use novacron_protocol::backup::maintenance::{CONTROL_PLANE, parse_control_plane_id};
 use novacron_repository::{Progress, Repository};
 use serde_json::json;

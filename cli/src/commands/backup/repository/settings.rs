@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
+use novacron_api::repository::RepositoryView;
 use novacron_protocol::Name;
-use novacron_protocol::backup::repository::{
-    RepositoryLocation, RepositorySettings, RepositoryView,
-};
+use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
 use serde_json::json;
 
 use crate::client::ApiRequest;

@@ -1,7 +1,8 @@
 //! The text output for repositories.
 
+use novacron_api::repository::RepositoryView;
 use novacron_protocol::Name;
-use novacron_protocol::backup::repository::{RepositoryView, RetentionPolicy};
+use novacron_protocol::backup::repository::RetentionPolicy;
 
 use crate::invocation::Invocation;
 use crate::output::age;

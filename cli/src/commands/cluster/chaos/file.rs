@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use novacron_protocol::api::cluster::drill::{BlastRadius, DrillFault, StartDrill};
-use novacron_protocol::api::metrics::query::SeriesQuery;
+use novacron_protocol::cluster::drill::{BlastRadius, DrillFault, StartDrill};
+use novacron_protocol::metrics::query::SeriesQuery;
 use novacron_protocol::{Labels, Millis, Name};
 use serde::{Deserialize, Deserializer};
 

@@ -1,11 +1,12 @@
 //! Evaluates the probes of a drill's hypothesis through the API.
 
+use novacron_api::host::HostView;
+use novacron_api::member::MemberView;
+use novacron_api::vm::VmView;
 use novacron_protocol::Labels;
-use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::member::MemberView;
-use novacron_protocol::api::metrics::query::{QUERY_WINDOW_MS_DEFAULT, QueryResult};
-use novacron_protocol::api::vm::{VmStatus, VmView};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::metrics::query::{QUERY_WINDOW_MS_DEFAULT, QueryResult};
+use novacron_protocol::vm::VmStatus;
 
 use super::file::ProbeCheck;
 use crate::client::{self, Client};
@@ -102,7 +103,7 @@ fn require_within(
 
 #[cfg(test)]
 mod tests {
-    use novacron_protocol::api::metrics::query::ResultSeries;
+    use novacron_protocol::metrics::query::ResultSeries;
 
     use super::*;
 

@@ -1,6 +1,7 @@
 //! The course of a drill: steady state, fault, recovery and result.
 
-use novacron_protocol::api::cluster::drill::{DrillOutcome, DrillResult, DrillView};
+use novacron_api::cluster::DrillView;
+use novacron_protocol::cluster::drill::{DrillOutcome, DrillResult};
 use novacron_protocol::{Millis, Name, ObjectId};
 use serde::Serialize;
 

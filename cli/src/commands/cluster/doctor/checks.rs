@@ -1,8 +1,8 @@
 //! The report of `novacron doctor`, and its checks of this machine's clock and context file.
 
-use novacron_protocol::api::cluster::ClusterView;
-use novacron_protocol::api::cluster::doctor::{CheckGrade, Finding};
-use novacron_protocol::api::member::MemberView;
+use novacron_api::cluster::ClusterView;
+use novacron_api::cluster::doctor::{CheckGrade, Finding};
+use novacron_api::member::MemberView;
 use serde_json::{Value, json};
 
 use crate::commands::cluster;
@@ -100,8 +100,8 @@ pub(super) fn coverage(members: &[MemberView], endpoints: &[Endpoint]) -> Findin
 
 #[cfg(test)]
 mod tests {
-    use novacron_protocol::api::cluster::doctor::{hosts, leader, members, releases};
-    use novacron_protocol::api::host::HostView;
+    use novacron_api::cluster::doctor::{hosts, leader, members, releases};
+    use novacron_api::host::HostView;
 
     use super::*;
     use crate::testing::with_meta;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use novacron_protocol::Millis;
-use novacron_protocol::api::local::LocalRequest;
+use novacron_protocol::wire::local::LocalRequest;
 
 use super::SupportBundle;
 use crate::commands::vm::local;

@@ -4,7 +4,7 @@
 //! hidden until it is added here. Logs and messages have no fields; [`text`] removes whatever has
 //! the form of a credential from them.
 
-use novacron_protocol::api::UtcTime;
+use novacron_protocol::UtcTime;
 use novacron_protocol::identity::secret::REDACTED;
 use serde_json::Value;
 

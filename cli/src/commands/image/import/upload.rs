@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::thread;
+use std::{io, thread};
 
+use novacron_api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, MissingBlobsResponse};
 use novacron_import::GrowingFile;
-use novacron_protocol::api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, MissingBlobsResponse};
 use novacron_protocol::limits::CHUNK_BYTES;
 use novacron_protocol::{ByteCount, Digest};
 

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use novacron_protocol::api::UtcTime;
 use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupOutcome, BackupReport, BackupState, BackupStatistics,
 };
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
-use novacron_protocol::{Digest, HostId, LogIndex, Name, ObjectId, OperationId, VmId};
+use novacron_protocol::{Digest, HostId, LogIndex, Name, ObjectId, OperationId, UtcTime, VmId};
 use uuid::Uuid;
 
 use crate::apply::lifecycle::Lifecycle;

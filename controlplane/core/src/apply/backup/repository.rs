@@ -1,8 +1,8 @@
 //! Rules for repositories, their queue of maintenance tasks, and the results of those tasks.
 
 use novacron_protocol::backup::repository::MaintenanceTask;
-use novacron_protocol::backup::schedule::ScheduleAction;
 use novacron_protocol::limits::MAINTENANCE_QUEUE_MAX;
+use novacron_protocol::schedule::ScheduleAction;
 use novacron_protocol::{HostId, ObjectId, OperationId};
 
 use crate::apply::lifecycle::Lifecycle;

@@ -8,9 +8,8 @@ use novacron_protocol::backup::restore::{
     BootTestResult, DesiredRestore, RestorePurpose, RestoreStart, RestoreView,
 };
 use novacron_protocol::scheduling::cloud::Capability;
-use novacron_protocol::vm::{
-    DiskOrigin, HaPolicy, ObservedVm, StopMode, TargetState, VmSpec, VmState,
-};
+use novacron_protocol::vm::{DiskOrigin, HaPolicy, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, HostId, Name, ObjectId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -23,8 +22,7 @@ use crate::resources::backup::catalog::{Backup, BackupSpec};
 use crate::resources::backup::restore::{adapted_spec, boot_test_spec};
 use crate::resources::event::EventKind;
 use crate::resources::host::Host;
-use crate::resources::operation::Operation;
-use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::operation::{Operation, OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::{Vm, VmKey};
 use crate::state::State;

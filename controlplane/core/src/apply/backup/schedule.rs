@@ -7,10 +7,9 @@ use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::backup::schedule::{RunReport, RunState, ScheduleRun};
 use novacron_protocol::limits::{RUN_OUTPUT_LEN_MAX, SCHEDULES_PER_PROJECT_MAX};
-use novacron_protocol::{HostId, Millis, ObjectId, Timestamp, VmId};
+use novacron_protocol::schedule::{RunReport, RunState, ScheduleRun};
+use novacron_protocol::{HostId, Millis, ObjectId, Timestamp, UtcTime, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;

@@ -1,6 +1,6 @@
 //! Rules for starting and finishing failure drills.
 
-use novacron_protocol::api::cluster::drill::{BlastRadius, DrillFault};
+use novacron_protocol::cluster::drill::{BlastRadius, DrillFault};
 use novacron_protocol::limits::DRILL_HOSTS_MAX;
 use novacron_protocol::vm::{OnDrift, VmState};
 use novacron_protocol::{MemberId, Name};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use novacron_protocol::api::cluster::upgrade::{
+use novacron_protocol::cluster::upgrade::{
     PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState as NodeState,
     UpgradePhase, UpgradeRequest,
 };

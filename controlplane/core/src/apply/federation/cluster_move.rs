@@ -7,7 +7,8 @@ use novacron_protocol::federation::migration::{DesiredMove, MigrationOwner};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::CLUSTER_MOVES_MAX;
 use novacron_protocol::migration::MigrationRole;
-use novacron_protocol::vm::{CloudInit, DesiredVm, DiskRetention, OnDrift, StopMode, TargetState};
+use novacron_protocol::vm::{CloudInit, DiskRetention, OnDrift, StopMode, TargetState};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ClusterId, HostId, LogIndex, VmId};
 
 use crate::apply::transaction::Transaction;

@@ -15,9 +15,9 @@ use novacron_protocol::migration::MigrationRole;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, DiskRetention, ObservedVm, OnDrift, OneShotKind, StopMode, TargetState,
-    VmSpec,
+    DiskOrigin, DiskRetention, OnDrift, OneShotKind, StopMode, TargetState, VmSpec,
 };
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
 use crate::apply::transaction::Transaction;

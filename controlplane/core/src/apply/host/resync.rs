@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::limits::{HOSTS_MAX, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
-use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, TargetState, VmState};
+use novacron_protocol::vm::{DiskOrigin, DiskRetention, TargetState, VmState};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Generation, HostId, Name, VmId};
 

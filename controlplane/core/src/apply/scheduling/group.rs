@@ -1,11 +1,11 @@
 //! Rules for instance groups, and the creation and removal of their instances.
 
 use novacron_protocol::encoding::tagged;
+use novacron_protocol::group::{GroupScaling, InstanceGroupSpec, InstanceHealth};
 use novacron_protocol::limits::{GROUP_NAME_LEN_MAX, GROUPS_MAX};
-use novacron_protocol::scheduling::group::{GroupScaling, InstanceGroupSpec, InstanceHealth};
 use novacron_protocol::storage::image::ImageBoot;
-use novacron_protocol::vm::{SpecError, StopMode, TargetState};
-use novacron_protocol::{Digest, LogIndex, Name, ObjectId, OperationId, VmId};
+use novacron_protocol::vm::{StopMode, TargetState};
+use novacron_protocol::{Digest, LogIndex, Name, ObjectId, OperationId, SpecError, VmId};
 use uuid::Uuid;
 
 use crate::apply::lifecycle::Lifecycle;

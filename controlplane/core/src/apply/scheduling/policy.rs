@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use novacron_protocol::Labels;
-use novacron_protocol::scheduling::group::InstanceGroupSpec;
+use novacron_protocol::group::InstanceGroupSpec;
 use novacron_protocol::scheduling::host_group::HostGroupSpec;
 use novacron_protocol::scheduling::policy::{DEFAULT_POLICY, SchedulingPolicySpec, Strategy};
 

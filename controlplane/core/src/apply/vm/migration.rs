@@ -2,7 +2,8 @@
 
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::scheduling::cloud::Capability;
-use novacron_protocol::vm::{ObservedVm, OneShotKind, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
 use crate::apply::transaction::{HostPurpose, Transaction};

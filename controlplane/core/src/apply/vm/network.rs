@@ -1,6 +1,7 @@
 //! Validation of MAC addresses.
 
-use novacron_protocol::vm::{MacAddress, Nic, VmSpec};
+use novacron_protocol::network::mac::MacAddress;
+use novacron_protocol::vm::{Nic, VmSpec};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::Rejection;

@@ -2,7 +2,8 @@
 //! succeeded or failed.
 
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{ObservedVm, TargetState, VmState};
+use novacron_protocol::vm::{TargetState, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
 use crate::apply::transaction::Transaction;

@@ -1,8 +1,9 @@
 //! Validation and editing of VM specs.
 
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::storage::image::{FileRole, ImageBoot};
-use novacron_protocol::vm::{ChangeEffect, DataDisk, DiskOrigin, HaPolicy, OneShotKind, VmSpec};
+use novacron_protocol::vm::{
+    ChangeEffect, DataDisk, DiskOrigin, HaPolicy, OneShotKind, VmSpec, VmStatus,
+};
 use novacron_protocol::{ByteCount, HostId, ImageId, LogIndex, Name, OperationId, VmId};
 
 use super::{BootMedia, check_feasible, normalize};

@@ -1,7 +1,7 @@
 //! Alert conditions on the backup catalog and on schedules.
 
 use novacron_protocol::Timestamp;
-use novacron_protocol::api::metrics::query::SeriesLabels;
+use novacron_protocol::metrics::query::SeriesLabels;
 
 use super::condition::Findings;
 use crate::resources::vm::Vm;

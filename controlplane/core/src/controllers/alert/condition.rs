@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::AlertCondition;
-use novacron_protocol::api::metrics::query::{
+use novacron_protocol::metrics::alert::AlertCondition;
+use novacron_protocol::metrics::query::{
     Aggregation, QUERY_WINDOW_MS_DEFAULT, QueryRange, QueryResult, SeriesLabels, SeriesQuery,
     WindowFunction,
 };
 use novacron_protocol::vm::VmState;
-use novacron_protocol::{Millis, Timestamp};
+use novacron_protocol::{Millis, Timestamp, UtcTime};
 
 use crate::resources::alert::{FiringAlert, overflow_labels};
 use crate::resources::vm::ObservedState;

@@ -1,6 +1,6 @@
 //! The alert condition on storage pools.
 
-use novacron_protocol::api::metrics::query::SeriesLabels;
+use novacron_protocol::metrics::query::SeriesLabels;
 
 use super::condition::Findings;
 use crate::state::State;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use novacron_protocol::VmId;
-use novacron_protocol::scheduling::group::{AutoscalePolicy, InstanceHealth, ScalingMetric};
+use novacron_protocol::group::{AutoscalePolicy, InstanceHealth, ScalingMetric};
 use novacron_protocol::vm::TargetState;
 
 use crate::command::GroupCommand;

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::scheduling::group::InstanceHealth::{
+use novacron_protocol::group::InstanceHealth::{
     self, Healthy, Starting, Terminating, Unhealthy, Unreachable,
 };
-use novacron_protocol::vm::TargetState;
+use novacron_protocol::vm::{TargetState, VmStatus};
 
 use crate::command::GroupCommand;
 use crate::resources::scheduling::group::InstanceGroup;

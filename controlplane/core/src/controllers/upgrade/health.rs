@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use novacron_protocol::api::cluster::upgrade::HealthSample;
+use novacron_protocol::cluster::upgrade::HealthSample;
 use novacron_protocol::wire::upgrade::{NodeReport, UpdatePhase, UpdateStatus};
 
 /// A node fails after this many failed checks in a row.

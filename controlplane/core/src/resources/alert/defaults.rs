@@ -1,11 +1,9 @@
 //! The built-in alert rules. They are not stored, so a new release can improve them.
 
-use novacron_protocol::api::metrics::alert::AlertSeverity::{Critical, Warning};
-use novacron_protocol::api::metrics::alert::{AlertCondition, AlertRuleSpec, AlertSeverity};
-use novacron_protocol::api::metrics::query::WindowFunction::{Last, Mean, Rate};
-use novacron_protocol::api::metrics::query::{
-    Aggregation, LabelMatcher, SeriesQuery, WindowFunction,
-};
+use novacron_protocol::metrics::alert::AlertSeverity::{self, Critical, Warning};
+use novacron_protocol::metrics::alert::{AlertCondition, AlertRuleSpec};
+use novacron_protocol::metrics::query::WindowFunction::{self, Last, Mean, Rate};
+use novacron_protocol::metrics::query::{Aggregation, LabelMatcher, SeriesQuery};
 
 const MINUTE_MS: u64 = 60_000;
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use novacron_protocol::backup::schedule::{
-    JobState, RunKey, RunState, RunTotals, ScheduleRun, ScheduleSettings,
-};
 use novacron_protocol::identity::access::TokenScope;
 use novacron_protocol::limits::{SCHEDULE_RUNS_RETAINED, SCHEDULES_MAX};
+use novacron_protocol::schedule::{
+    JobState, RunKey, RunState, RunTotals, ScheduleRun, ScheduleSettings,
+};
 use novacron_protocol::version::Version;
 use novacron_protocol::{HostId, Name, ObjectId, Timestamp, UserId, VmId};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Failure drills.
 
-use novacron_protocol::api::cluster::drill::{BlastRadius, DrillResult, StartDrill};
+use novacron_protocol::cluster::drill::{BlastRadius, DrillResult, StartDrill};
 use novacron_protocol::limits::DRILLS_RETAINED;
 use novacron_protocol::version::Version;
 use novacron_protocol::{HostId, MemberId, Millis, Name, ObjectId, Timestamp, VmId};

@@ -17,7 +17,8 @@ use novacron_protocol::federation::migration::{
     ClusterMigrationPhase, DesiredMove, MigrationOwner, MoveOffer,
 };
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
-use novacron_protocol::vm::{DesiredVm, ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{ClusterId, HostId, LogIndex, Name, OperationId, VmId};
 use serde::{Deserialize, Serialize};
 

@@ -7,11 +7,11 @@ use imbl::OrdMap;
 use novacron_protocol::limits::{
     HOSTS_PER_NETWORK_MAX, MANAGED_NETWORKS_MAX, NETWORK_LIST_MAX, PORTS_PER_NETWORK_MAX,
 };
+use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::network::{
     DesiredSubnet, NetworkHealth, NetworkPort, NetworkReport, NetworkSpec, StaticConfig, Subnet,
 };
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::MacAddress;
 use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
 use serde::{Deserialize, Serialize};
 

@@ -1,14 +1,14 @@
 //! Instance groups and their instances.
 
+use novacron_protocol::group::{GroupScaling, InstanceHealth};
 use novacron_protocol::limits::GROUPS_MAX;
-use novacron_protocol::scheduling::group::{GroupScaling, InstanceHealth};
 use novacron_protocol::version::Version;
 use novacron_protocol::{Digest, Name, ObjectId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
 
-pub use novacron_protocol::scheduling::group::InstanceGroupSpec;
+pub use novacron_protocol::group::InstanceGroupSpec;
 
 /// A set of VMs that are created from one template.
 pub type InstanceGroup = Object<InstanceGroupSpec>;

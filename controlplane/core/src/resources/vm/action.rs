@@ -5,8 +5,7 @@
 //! reset were queued instead, it could run long after the user expected it.
 
 use novacron_protocol::Name;
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::vm::{OneShotKind, StopMode, TargetState};
+use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmStatus};
 use serde::{Deserialize, Serialize};
 
 use super::Vm;

@@ -1,7 +1,7 @@
 //! The state of a VM whose disks move to another pool, one after the other.
 
 use novacron_protocol::storage::disk_move::{DiskMove, DiskMoveOutcome, DiskMovePhase};
-use novacron_protocol::vm::ObservedVm;
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, HostId, Name};
 use serde::{Deserialize, Serialize};
 

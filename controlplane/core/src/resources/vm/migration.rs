@@ -21,9 +21,9 @@
 
 use std::net::SocketAddr;
 
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
-use novacron_protocol::vm::{DesiredVm, DiskRetention, ObservedVm, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{DiskRetention, StopMode, TargetState, VmState, VmStatus};
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{Generation, HostId};
 use serde::{Deserialize, Serialize};
 

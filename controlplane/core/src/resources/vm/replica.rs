@@ -10,9 +10,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use novacron_protocol::api::UtcTime;
 use novacron_protocol::storage::replica::{DesiredReplica, ReplicaStatus, ReplicationSide};
-use novacron_protocol::{ByteCount, HostId, Name, Timestamp};
+use novacron_protocol::{ByteCount, HostId, Name, Timestamp, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use super::Vm;

@@ -3,12 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use novacron_protocol::api::host::HostRef;
-use novacron_protocol::api::vm::VmRef;
 use novacron_protocol::migration::MigrationProgress;
 use novacron_protocol::scheduling::rebalance::{MoveCost, MoveReason, PLAN_MOVES_MAX, PlannedMove};
 use novacron_protocol::vm::TargetState;
-use novacron_protocol::{Bitrate, ByteCount, HostId, Millis, Timestamp, VmId};
+use novacron_protocol::{Bitrate, ByteCount, HostId, HostRef, Millis, Timestamp, VmId, VmRef};
 
 use crate::constraints::filter::{FilterReason, can_restart, reasons_against_move_with};
 use crate::constraints::rebalance::is_movable;

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use novacron_protocol::ObjectId;
 use novacron_protocol::limits::PORTS_PER_NETWORK_MAX;
 use novacron_protocol::network::address::offset;
-use novacron_protocol::network::view::SubnetUsage;
+use novacron_protocol::network::status::SubnetUsage;
 use novacron_protocol::network::{AddressRange, AddressReservation, NetworkPort, Subnet};
 use novacron_protocol::vm::{Nic, VmSpec};
 

@@ -1,6 +1,6 @@
 //! Queries on managed networks: their hosts, their status, and their part of a desired set.
 
-use novacron_protocol::network::view::{NetworkFailure, NetworkStatus, PortView};
+use novacron_protocol::network::status::{NetworkFailure, NetworkStatus, PortView};
 use novacron_protocol::network::{
     DesiredForward, DesiredNetwork, NetworkHealth, NetworkPort, PortForward, RemotePort,
 };

@@ -8,7 +8,7 @@ use novacron_protocol::limits::{FRAME_BYTES_MAX, SECURITY_PEERS_MAX};
 use novacron_protocol::network::security::{
     DesiredFirewall, DesiredSecurityGroup, SecurityGroupSpec,
 };
-use novacron_protocol::vm::DesiredSet;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::{HostId, Labels, Name};
 
 use crate::resources::network::security_group::SecurityGroup;

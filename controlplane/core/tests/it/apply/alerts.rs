@@ -8,16 +8,13 @@ use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::resources::alert::{OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Envelope, State};
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::{
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::metrics::alert::{
     Alert, AlertCondition, AlertRuleSpec, AlertSeverity, ReceiverSpec, ReceiverTarget, SilenceSpec,
 };
-use novacron_protocol::api::metrics::query::{
-    QueryResult, ResultSeries, SeriesQuery, WindowFunction,
-};
-use novacron_protocol::host::Connectivity;
+use novacron_protocol::metrics::query::{QueryResult, ResultSeries, SeriesQuery, WindowFunction};
 use novacron_protocol::vm::VmState;
-use novacron_protocol::{Labels, Millis, ObjectId};
+use novacron_protocol::{Labels, Millis, ObjectId, UtcTime};
 
 use crate::fixture::{Fixture, host, id, name, vm};
 

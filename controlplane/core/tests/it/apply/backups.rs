@@ -15,10 +15,9 @@ use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
 use novacron_protocol::backup::catalog::{
     BackupConsistency, BackupMetadata, BackupOrigin, BackupOutcome, BackupReport, BackupState,
-    BackupStatistics, DesiredBackup,
+    BackupStatistics, CoverageStatus, DesiredBackup,
 };
 use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
-use novacron_protocol::backup::view::CoverageStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::identity::secret::Sealed;

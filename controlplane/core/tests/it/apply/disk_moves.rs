@@ -6,7 +6,8 @@ use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::scheduler::failover;
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::disk_move::{DiskMoveOutcome, MoveDisks};
-use novacron_protocol::vm::{DataDisk, HaPolicy, ObservedVm, VmSpec, VmState};
+use novacron_protocol::vm::{DataDisk, HaPolicy, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 
 use crate::fixture::{Fixture, field, host, name, operation, vm};
 

@@ -4,7 +4,7 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::outcome::Rejection;
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
-use novacron_protocol::api::cluster::drill::{
+use novacron_protocol::cluster::drill::{
     BlastRadius, DrillFault, DrillOutcome, DrillResult, StartDrill,
 };
 use novacron_protocol::limits::DRILLS_RETAINED;

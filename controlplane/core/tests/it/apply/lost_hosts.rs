@@ -8,7 +8,8 @@ use novacron_controlplane_core::scheduler::failover;
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
-use novacron_protocol::vm::{DiskRetention, ObservedVm, TargetState, VmState};
+use novacron_protocol::vm::{DiskRetention, TargetState, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 
 use crate::fixture::{self, Fixture, host, operation, vm};
 

@@ -8,8 +8,9 @@ use std::time::Duration;
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::scheduler;
+use novacron_protocol::LocalName;
 use novacron_protocol::host::{Connectivity, HostPlatform, SecureBootKeys};
-use novacron_protocol::vm::{HardwareVersion, LocalName, OsProfile, VmSpec, VmState};
+use novacron_protocol::vm::{HardwareVersion, OsProfile, VmSpec, VmState};
 
 use crate::fixture::{Fixture, event_lines, host, new_vm, operation, vm};
 

@@ -12,7 +12,8 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::pool::{LockSupport, PoolBackend, PoolHealth, PoolState};
 use novacron_protocol::storage::volume::Volume;
-use novacron_protocol::vm::{DataDisk, DesiredVm, TargetState, VmState};
+use novacron_protocol::vm::{DataDisk, TargetState, VmState};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Labels, ObjectId, VolumeId};
 
 use crate::fixture::{Fixture, host, id, name, new_vm, vm};

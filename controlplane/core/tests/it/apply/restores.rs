@@ -8,9 +8,8 @@ use novacron_controlplane_core::resources::vm::StoredVmStatus;
 use novacron_protocol::ByteCount;
 use novacron_protocol::backup::restore::{BootTest, ObservedRestore, RestorePurpose, RestoreStart};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{
-    DataDisk, HaPolicy, ObservedVm, StopMode, TargetState, VmSpec, VmState,
-};
+use novacron_protocol::vm::{DataDisk, HaPolicy, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 
 use super::backups::{cluster, jobs, object, report, start};
 use super::disk_moves::can_fail_over;

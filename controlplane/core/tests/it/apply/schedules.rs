@@ -6,11 +6,11 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{ScheduleCommand, VmAction};
 use novacron_controlplane_core::resources::backup::schedule::{ScheduleAuthor, ScheduleSpec};
 use novacron_controlplane_core::store::Manifest;
-use novacron_protocol::backup::schedule::{
-    RunKey, RunReport, RunState, ScheduleAction, ScheduleRun, ScheduleSettings,
-};
 use novacron_protocol::identity::access::TokenScope;
 use novacron_protocol::limits::DESIRED_BYTES_MAX;
+use novacron_protocol::schedule::{
+    RunKey, RunReport, RunState, ScheduleAction, ScheduleRun, ScheduleSettings,
+};
 use novacron_protocol::vm::{StopMode, VmState};
 use novacron_protocol::{Labels, ObjectId, UserId};
 

@@ -17,7 +17,8 @@ use novacron_controlplane_core::{Command, State};
 use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::migration::{MoveRequest, MoveResponse, MoveStep};
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{DesiredSet, HaPolicy, StopMode, TargetState};
+use novacron_protocol::vm::{HaPolicy, StopMode, TargetState};
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::{ClusterId, HostId};
 
 use super::add_peer;

@@ -15,9 +15,8 @@ use novacron_protocol::federation::migration::{
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::network::{NetworkHealth, NetworkLink, NetworkSpec};
-use novacron_protocol::vm::{
-    DataDisk, DesiredVm, DiskRetention, ObservedVm, StopMode, TargetState, VmSpec, VmState,
-};
+use novacron_protocol::vm::{DataDisk, DiskRetention, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{ByteCount, ClusterId, ObjectId, VcpuCount};
 
 use super::{add_peer, grant};

@@ -6,10 +6,10 @@ use novacron_controlplane_core::resources::identity::access::{BuiltInRole, RoleS
 use novacron_controlplane_core::resources::identity::project::ProjectSpec;
 use novacron_controlplane_core::{Command, RejectionCode, State};
 use novacron_protocol::federation::peer::PeerContact;
-use novacron_protocol::federation::wire::ForwardedUser;
 use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::{CaCertificates, CaPhase, TrustBundle};
 use novacron_protocol::version::Version;
+use novacron_protocol::wire::federation::ForwardedUser;
 use novacron_protocol::{ClusterId, Digest, Millis, ObjectId, TokenId, UserId};
 
 use super::{add_peer, contact, grant};

@@ -20,8 +20,9 @@ use novacron_protocol::storage::replica::{
     ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
 };
 use novacron_protocol::vm::{
-    DataDisk, DesiredSet, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec, VmState,
+    DataDisk, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec, VmState,
 };
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::{ByteCount, ClusterId, HostId, Millis, ObjectId, VmId};
 use uuid::Uuid;
 

@@ -19,9 +19,9 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::storage::disk_move::{DiskMoveOutcome, MoveDisks};
 use novacron_protocol::vm::{
-    ConsoleKind, DataDisk, DesiredSet, DesiredVm, LocalOverride, ObservedVm, StopMode, TargetState,
-    VmSpec, VmState,
+    ConsoleKind, DataDisk, LocalOverride, StopMode, TargetState, VmSpec, VmState,
 };
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use strum::EnumCount as _;

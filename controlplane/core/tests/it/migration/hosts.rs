@@ -10,8 +10,8 @@ use novacron_agent_core::{
     JournalUpdate, TaskOutcome, VmTask,
 };
 use novacron_protocol::migration::MigrationRole;
-use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::vm::lease::{FENCE_MARGIN, TTL};
+use novacron_protocol::wire::desired::DesiredVm;
 
 use crate::fixture::{host, vm};
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{
     FailoverScope, GroupCommand, HostCommand, VmAction, VmCommand,
 };
@@ -11,15 +10,14 @@ use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::image::ImageSpec;
 use novacron_controlplane_core::resources::scheduling::group::InstanceGroup;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::scheduler;
 use novacron_controlplane_core::store::Manifest;
+use novacron_controlplane_core::{Command, scheduler};
+use novacron_protocol::group::{AutoscalePolicy, GroupSpread, InstanceGroupSpec, RollingUpdate};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::scheduling::group::{
-    AutoscalePolicy, GroupSpread, InstanceGroupSpec, RollingUpdate,
-};
 use novacron_protocol::scheduling::rules::FailureDomain;
 use novacron_protocol::storage::volume::Volume;
-use novacron_protocol::vm::{DataDisk, ObservedVm, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::vm::{DataDisk, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, HostId, Labels, ObjectId, VcpuCount, VolumeId};
 
 use crate::fixture::{Fixture, id, image, name, new_vm, operation};

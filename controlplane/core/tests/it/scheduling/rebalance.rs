@@ -15,7 +15,8 @@ use novacron_protocol::scheduling::rebalance::{
     MoveReason, RebalanceGoal, RebalanceMode, RebalancePlan, RebalancerSettings,
 };
 use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain};
-use novacron_protocol::vm::{HaPolicy, ObservedVm, VmSpec, VmState};
+use novacron_protocol::vm::{HaPolicy, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Bitrate, ByteCount, Labels, Millis, ObjectId, VmId};
 
 use crate::fixture::{Fixture, host, id, name, new_vm, vm};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use novacron_protocol::api::ProblemCode;
+use novacron_api::ProblemCode;
 use oauth2::{ErrorResponse, RequestTokenError};
 
 use crate::api::http::ApiError;

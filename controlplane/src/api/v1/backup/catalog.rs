@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use novacron_api::Page;
+use novacron_api::backup::{BackupAccepted, BackupView, CoverageView, CreateBackup};
 use novacron_controlplane_core::command::{BackupCommand, NewBackup};
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
 use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::api::Page;
-use novacron_protocol::backup::catalog::BackupProgress;
-use novacron_protocol::backup::view::{
-    BackupAccepted, BackupView, CoverageStatus, CoverageView, CreateBackup,
-};
+use novacron_protocol::backup::catalog::{BackupProgress, CoverageStatus};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::TrafficClass;

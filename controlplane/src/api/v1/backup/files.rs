@@ -3,9 +3,9 @@
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::backup::catalog::BackupDisk;
 use novacron_protocol::backup::files::{
     BackupFileRequest, FILE_PATH_BYTES_MAX, FILE_QUERY_TIMEOUT, FileAction, FileEntry, FileKind,

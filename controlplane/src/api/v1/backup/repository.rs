@@ -1,17 +1,19 @@
 //! Handlers for `/repositories`.
 
 use axum::http::StatusCode;
+use novacron_api::operation::OperationRef;
+use novacron_api::repository::{
+    MaintenanceAccepted, MaintenanceView, RepositoryKeyView, RepositoryView,
+};
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_backup::BackupKey;
 use novacron_controlplane_core::command::RepositoryCommand;
 use novacron_controlplane_core::resources::backup::repository::{Repository, RepositorySpec};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_daemon::repository::open_store;
-use novacron_protocol::api::operation::OperationRef;
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
 use novacron_protocol::backup::repository::{
-    MaintenanceAccepted, MaintenanceTask, MaintenanceView, RepositoryKeyView, RepositoryLocation,
-    RepositorySecrets, RepositorySettings, RepositoryView,
+    MaintenanceTask, RepositoryLocation, RepositorySecrets, RepositorySettings,
 };
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::TEXT_LEN_MAX;

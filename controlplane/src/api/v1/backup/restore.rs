@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
+use novacron_api::ProblemCode;
+use novacron_api::backup::{RestoreBackup, RestoreDestination};
+use novacron_api::vm::VmAccepted;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{BootTestRequest, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
 use novacron_daemon::repository::{self, OpenError};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::vm::VmAccepted;
 use novacron_protocol::backup::catalog::USER_DATA_ATTACHMENT;
-use novacron_protocol::backup::restore::{
-    BootTest, RestoreBackup, RestoreDestination, RestoreStart,
-};
+use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::DISKS_MAX;
 use novacron_protocol::vm::VmSpec;

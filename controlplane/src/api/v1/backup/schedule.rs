@@ -1,6 +1,8 @@
 //! Handlers for `/schedules`.
 
 use axum::http::StatusCode;
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
+use novacron_api::schedule::{NextRuns, RunList, RunView, ScheduleView};
 use novacron_controlplane_core::command::ScheduleCommand;
 use novacron_controlplane_core::resources::backup::schedule::{
     RunRecord, Schedule, ScheduleActivity, ScheduleAuthor, ScheduleSpec,
@@ -8,15 +10,11 @@ use novacron_controlplane_core::resources::backup::schedule::{
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::ReceiverTarget;
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
-use novacron_protocol::backup::schedule::{
-    CronTimes, NextRuns, RunList, RunView, ScheduleAction, ScheduleSettings, ScheduleView,
-};
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::limits::SCHEDULE_NAME_LEN_MAX;
-use novacron_protocol::{Labels, ObjectId};
+use novacron_protocol::metrics::alert::ReceiverTarget;
+use novacron_protocol::schedule::{CronTimes, ScheduleAction, ScheduleSettings};
+use novacron_protocol::{Labels, ObjectId, UtcTime};
 
 use crate::api::context::Api;
 use crate::api::crud::handlers::{self, check_unchanged, respond_with_target};

@@ -3,9 +3,9 @@
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
+use novacron_api::ProblemCode;
 use novacron_backup::ImageInclusion;
 use novacron_controlplane_core::command::ClusterCommand;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use crate::api::auth::revocation::{revocable_body, revoked};

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures_util::future::join_all;
+use novacron_api::ProblemCode;
+use novacron_api::cluster::DrillView;
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::cluster::drill::{Drill, DrillSpec};
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::store::default_project;
 use novacron_controlplane_core::{Command, Outcome, State};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::drill::{
-    DrillFault, DrillOutcome, DrillResult, DrillView, NodeFault, PacketFault, StartDrill,
-};
+use novacron_protocol::cluster::drill::{DrillFault, DrillOutcome, DrillResult, StartDrill};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::fault::{NodeFault, PacketFault};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{MemberId, Millis, ObjectId};
 use novacron_transport::{Endpoint, FAULT_START_DELAY, dns};

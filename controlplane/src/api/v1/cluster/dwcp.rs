@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use novacron_api::dwcp::{DwcpClass, DwcpPrediction, DwcpSession, DwcpStatus};
 use novacron_controlplane_core::State;
 use novacron_protocol::Name;
-use novacron_protocol::api::dwcp::{DwcpClass, DwcpPrediction, DwcpSession, DwcpStatus};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{ClassStats, PacketTransport, Prediction, Session, SessionStats};
 

@@ -1,8 +1,8 @@
 //! Handlers for `/ha`: arming and disarming automatic failover.
 
+use novacron_api::ha::{DisarmHa, HaView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
-use novacron_protocol::api::ha::{DisarmHa, HaView};
 use novacron_protocol::identity::access::AccessKind;
 
 use crate::api::http::extract::check_reason;

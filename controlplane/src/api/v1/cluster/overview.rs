@@ -5,17 +5,17 @@ mod usage;
 
 use std::collections::BTreeMap;
 
+use novacron_api::cluster::overview::{
+    Overview, OverviewCapacity, OverviewHost, OverviewLink, OverviewMigration, OverviewVms,
+};
+use novacron_api::event::EventView;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::event::{Event, EventScope};
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::VcpuCount;
-use novacron_protocol::api::cluster::overview::{
-    Overview, OverviewCapacity, OverviewHost, OverviewLink, OverviewMigration, OverviewVms,
-};
-use novacron_protocol::api::event::EventView;
-use novacron_protocol::api::host::ResourceAmounts;
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::host::ResourceAmounts;
+use novacron_protocol::vm::VmStatus;
 use novacron_protocol::wire::hello::Peer;
 
 use super::dwcp::{loss_ppm, micros};

@@ -1,12 +1,13 @@
 //! Handlers for `/upgrade`: rolling upgrades and reboots.
 
+use novacron_api::ProblemCode;
+use novacron_api::cluster::UpgradeView;
 use novacron_controlplane_core::command::{ClusterCommand, MemberRelease, UpgradeCommand};
 use novacron_controlplane_core::constraints::upgrade;
 use novacron_controlplane_core::controllers::upgrade::common_version;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::upgrade::{UpgradeRequest, UpgradeView};
+use novacron_protocol::cluster::upgrade::UpgradeRequest;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::version::SUPPORTED;
 use novacron_protocol::wire::hello::Peer;

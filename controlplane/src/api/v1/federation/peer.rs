@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use novacron_api::ProblemCode;
+use novacron_api::federation::peer::{AddPeer, CreatePeerToken, PeerTokenView, PeerView};
+use novacron_api::resource::ResourceManifest;
+use novacron_api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN};
 use novacron_controlplane_core::command::{Command, Manifest, PeerCommand};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::federation::peer::{
@@ -10,12 +14,7 @@ use novacron_controlplane_core::resources::federation::peer::{
 };
 use novacron_controlplane_core::store::{Object, default_project};
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::resource::ResourceManifest;
-use novacron_protocol::api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN};
-use novacron_protocol::federation::peer::{
-    AddPeer, CreatePeerToken, PeerContact, PeerGrant, PeerTokenView, PeerView,
-};
+use novacron_protocol::federation::peer::{PeerContact, PeerGrant};
 use novacron_protocol::federation::token::PeerToken;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::version::Version;

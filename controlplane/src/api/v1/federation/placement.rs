@@ -8,14 +8,13 @@ use std::time::Duration;
 use axum::body::to_bytes;
 use axum::http::Method;
 use futures_util::future::join_all;
+use novacron_api::ProblemCode;
+use novacron_api::federation::placement::{ClusterEvaluation, GlobalPlacement, ReservationView};
+use novacron_api::federation::view::{HostTotals, ViewSource};
+use novacron_api::vm::CreateVm;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::scheduler::global::{self, ClusterOffer};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::vm::CreateVm;
-use novacron_protocol::federation::placement::{
-    ClusterEvaluation, ClusterPreference, GlobalPlacement, ReservationView,
-};
-use novacron_protocol::federation::view::{HostTotals, ViewSource};
+use novacron_protocol::federation::placement::ClusterPreference;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::limits::{API_BODY_BYTES_MAX, RESERVATION_TTL_DEFAULT};
 use novacron_protocol::{ClusterId, Name};

@@ -1,16 +1,16 @@
 //! Handlers for `/recovery-plans`.
 
 use axum::http::Method;
+use novacron_api::federation::recovery::{
+    RecoveryFailover, RecoveryPlanView, RecoveryRole, RecoveryTest, RecoveryVmView,
+};
+use novacron_api::{PREFIX, ProblemCode};
 use novacron_controlplane_core::resources::federation::recovery::{
     PlanMember, RecoveryCommand, RecoveryPlan,
 };
 use novacron_controlplane_core::{Command, State};
-use novacron_protocol::api::{PREFIX, ProblemCode};
 use novacron_protocol::federation::mapping::VmMappings;
-use novacron_protocol::federation::recovery::{
-    RecoveryFailover, RecoveryPlanSpec, RecoveryPlanView, RecoveryRole, RecoveryStep, RecoveryTest,
-    RecoveryVmView,
-};
+use novacron_protocol::federation::recovery::{RecoveryPlanSpec, RecoveryStep};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::RECOVERY_PLAN_VMS_MAX;
 use novacron_protocol::vm::VmSpec;

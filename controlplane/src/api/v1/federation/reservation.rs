@@ -1,14 +1,14 @@
 //! Handlers for `/reservations`.
 
 use axum::http::StatusCode;
+use novacron_api::federation::placement::ReservationView;
+use novacron_api::vm::CreateVm;
 use novacron_controlplane_core::command::FederationCommand;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::federation::reservation::{
     Reservation, ReservationCommand, ReservationSpec,
 };
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::api::vm::CreateVm;
-use novacron_protocol::federation::placement::ReservationView;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::limits::{RESERVATION_TTL_DEFAULT, RESERVATION_TTL_MAX};
 use novacron_protocol::{Millis, ObjectId};

@@ -5,18 +5,18 @@ use std::fmt::{self, Display};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use novacron_api::Page;
+use novacron_api::federation::view::{
+    FederatedAlert, FederatedCluster, FederatedHost, FederatedVm, HostTotals, ViewSource,
+};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::federation::peer::PeerCluster;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::state::selection::VmFilter;
-use novacron_protocol::api::Page;
-use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::federation::view::{
-    AlertSummary, ClusterSummary, FederatedAlert, FederatedCluster, FederatedHost, FederatedVm,
-    HostTotals, ProjectSummary, ViewSource,
-};
+use novacron_protocol::federation::summary::{AlertSummary, ClusterSummary, ProjectSummary};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::scheduling::cost::Money;
+use novacron_protocol::vm::VmStatus;
 use novacron_protocol::{ClusterId, HostId, Labels, Name, VmId};
 
 use crate::api::crud::handlers::ListQuery;

@@ -1,10 +1,10 @@
 //! Handler for the credentials of cloud hosts.
 
+use novacron_api::host::HostView;
+use novacron_api::scheduling::cost::SetCredentials;
 use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::resources::host::HostSpec;
-use novacron_protocol::api::host::HostView;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::scheduling::cloud::SetCredentials;
 
 use crate::api::crud::handlers::respond_with_target;
 use crate::api::http::{ApiResult, Json};

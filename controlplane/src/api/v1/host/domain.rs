@@ -1,11 +1,11 @@
 //! Handlers for `/hosts/{host}/domains`: listing and adopting unmanaged libvirt domains.
 
 use axum::extract::Path;
+use novacron_api::ProblemCode;
+use novacron_api::host::{AdoptDomain, DomainView};
+use novacron_api::vm::VmAccepted;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{NewVm, StartPolicy, VmCommand};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::host::{AdoptDomain, DomainView};
-use novacron_protocol::api::vm::VmAccepted;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::vm::VmState;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;

@@ -1,12 +1,12 @@
 //! Handler for `/hosts/{host}/drain`.
 
 use axum::http::StatusCode;
+use novacron_api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
 use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::resources::host::{Host, HostSpec};
 use novacron_controlplane_core::resources::vm::migration::MigrationReadiness;
 use novacron_controlplane_core::scheduler::drain;
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 

@@ -3,7 +3,8 @@
 pub(crate) mod binding;
 pub(crate) mod role;
 
-use novacron_protocol::identity::access::{AccessDecision, AccessKind, PermissionsView, Verb};
+use novacron_api::identity::access::{AccessDecision, PermissionsView};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use crate::api::http::extract::bad_param;
 use crate::api::http::{ApiResponse, ApiResult};

@@ -3,13 +3,13 @@
 use std::ops::RangeInclusive;
 
 use axum::http::StatusCode;
+use novacron_api::identity::api_token::{ApiTokenCreated, ApiTokenView, CreateApiToken};
+use novacron_api::{Page, ProblemCode};
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::identity::api_token::{ApiToken, ApiTokenSpec};
 use novacron_controlplane_core::{Command, Outcome, State};
-use novacron_protocol::api::{Page, ProblemCode};
 use novacron_protocol::identity::access::Verb;
-use novacron_protocol::identity::api_token::{ApiTokenCreated, ApiTokenView, CreateApiToken};
 use novacron_protocol::{Name, ObjectId};
 
 use super::owner::{OwnerQuery, find_owner, may_revoke};

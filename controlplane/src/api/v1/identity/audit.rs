@@ -6,14 +6,14 @@ use std::io;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
+use novacron_api::ProblemCode;
+use novacron_api::identity::audit::{AuditPage, AuditVerification};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::resources::identity::project::ProjectSpec;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::common::time::UtcTime;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::audit::{AuditPage, AuditRecord, AuditResult, AuditVerification};
-use novacron_protocol::{Name, RequestId, Timestamp};
+use novacron_protocol::identity::audit::{AuditRecord, AuditResult};
+use novacron_protocol::{Name, RequestId, Timestamp, UtcTime};
 
 use crate::api::auth::caller::Caller;
 use crate::api::auth::revocation::{revocable_body, revoked_unless};

@@ -1,10 +1,10 @@
 //! Handlers for `/keys`: the data keys that encrypt secrets, user-data and credentials.
 
+use novacron_api::ProblemCode;
+use novacron_api::identity::secret::{DataKeyView, KeyringView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::KeyCommand;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::AccessKind;
-use novacron_protocol::identity::secret::{DataKeyView, KeyringView};
 
 use crate::api::http::{ApiError, ApiResponse, ApiResult};
 use crate::api::request::RequestContext;

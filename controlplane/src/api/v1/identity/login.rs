@@ -9,18 +9,18 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use novacron_api::identity::login::{
+    LoginCode, LoginView, PasswordLogin, RedeemCode, RefreshRequest, TokenPair, WhoAmI,
+};
+use novacron_api::{Page, ProblemCode};
 use novacron_controlplane_core::command::{LoginCommand, LoginProof, NewLogin};
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::login::{ACCESS_TOKEN_TTL, Login, LoginSpec};
 use novacron_controlplane_core::resources::user::{User, UserKind, UserSpec};
 use novacron_controlplane_core::store::DEFAULT_PROJECT;
 use novacron_controlplane_core::{Actor, Command, Envelope, RejectionCode, State};
-use novacron_protocol::api::{Page, ProblemCode};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::audit::RequestOrigin;
-use novacron_protocol::identity::login::{
-    LoginCode, LoginView, PasswordLogin, RedeemCode, RefreshRequest, TokenPair, WhoAmI,
-};
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::{Digest, Name, ObjectId, UserId};
 

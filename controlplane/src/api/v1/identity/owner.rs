@@ -1,10 +1,10 @@
 //! Decides whose credentials a caller may see and change: their own, or with the `users`
 //! permission those of users who have no more rights than the caller.
 
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::user::{User, UserSpec};
 use novacron_protocol::UserId;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::{AccessKind, TokenScope, Verb};
 
 use crate::api::find;

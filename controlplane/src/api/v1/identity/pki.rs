@@ -1,10 +1,10 @@
 //! Handlers that show and rotate the cluster CA.
 
 use axum::http::StatusCode;
+use novacron_api::identity::ca::{CaView, RotateCa};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::PkiCommand;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::pki::{CaView, RotateCa};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::pki::trust::roots_pem;
 

@@ -1,21 +1,22 @@
 //! Handlers for `/projects`. Users see only the projects that they may read.
 
+use novacron_api::identity::project::ProjectView;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::identity::project::Project;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::project::{ProjectSpec, ProjectView, Quota};
+use novacron_protocol::identity::project::{ProjectSpec, Quota};
 use novacron_protocol::limits::{PROJECT_RATE_MAX, QUOTA_COUNT_MAX, TEXT_LEN_MAX};
 use novacron_protocol::{ByteCount, ObjectId};
 use uuid::Uuid;
 
 use crate::api::context::Api;
 use crate::api::crud::handlers::{ListQuery, respond_with_target};
-use crate::api::crud::{ApiKind, Creatable, NewObject, Updatable};
+use crate::api::crud::{self, ApiKind, Creatable, NewObject, Updatable};
+use crate::api::find;
 use crate::api::http::{ApiError, ApiResult};
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
 use crate::api::v1::view;
-use crate::api::{crud, find};
 
 pub(crate) fn group() -> RouteGroup {
     crud::group::<ProjectSpec>().with([

@@ -1,13 +1,14 @@
 //! Handlers for `/secrets`.
 
 use axum::http::StatusCode;
+use novacron_api::identity::secret::{SecretValue, SecretView};
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::store::{Manifest, Object};
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::ObjectId;
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::secret::{REDACTED, Sealed, SecretValue, SecretView};
+use novacron_protocol::identity::secret::{REDACTED, Sealed};
 use novacron_protocol::limits::SECRET_BYTES_MAX;
 
 use crate::api::context::Api;

@@ -1,19 +1,19 @@
 //! `/users`: people and service accounts, with their passwords and second factors.
 
 use axum::http::StatusCode;
+use novacron_api::ProblemCode;
+use novacron_api::identity::login::{ConfirmTotp, SetPassword, TotpEnrolment};
+use novacron_api::resource::ResourceManifest;
+use novacron_api::user::{
+    CreateUser, UserCreated, UserKind as KindInput, UserRole, UserSpec as UserInput, UserView,
+};
 use novacron_controlplane_core::command::{FirstCredential, LoginCommand, Manifest};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::user::{Role, User, UserKind, UserSpec};
 use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::UserId;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::resource::ResourceManifest;
-use novacron_protocol::api::user::{
-    CreateUser, UserCreated, UserKind as KindInput, UserRole, UserSpec as UserInput, UserView,
-};
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::login::{ConfirmTotp, SetPassword, TotpEnrolment};
 use novacron_protocol::limits::USER_GROUPS_MAX;
 use serde::Deserialize;
 use utoipa::ToSchema;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use futures_util::StreamExt as _;
+use novacron_api::ProblemCode;
+use novacron_api::image::{CatalogueImage, ImageAccepted, ImageCatalogue, PullImage};
 use novacron_import::{ImportError, catalogue, is_url};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::{CatalogueImage, ImageAccepted, ImageCatalogue, PullImage};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::image::ImageManifest;

@@ -1,8 +1,8 @@
 //! Handler that copies an image to a peer.
 
+use novacron_api::ProblemCode;
+use novacron_api::image::{ImageReplicated, ReplicateImage};
 use novacron_controlplane_core::resources::image::ImageSpec;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::{ImageReplicated, ReplicateImage};
 
 use crate::api::find;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};

@@ -7,8 +7,9 @@ mod validate;
 
 use std::cmp::Reverse;
 
-use novacron_protocol::api::metrics::alert::{Alert, AlertList, AlertView};
+use novacron_api::alert::AlertList;
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::metrics::alert::{Alert, AlertView};
 
 use crate::api::http::{ApiResponse, ApiResult};
 use crate::api::request::RequestContext;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use axum::http::StatusCode;
-use novacron_protocol::api::PREFIX;
+use novacron_api::PREFIX;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{MetricKind, SeriesKey, catalog, owners};

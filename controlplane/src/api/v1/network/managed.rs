@@ -1,12 +1,12 @@
 //! Handlers for `/networks` and `/project-networks`.
 
+use novacron_api::Page;
+use novacron_api::network::{NetworkView, ProjectNetwork, VmPorts};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::network::managed::Network;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::ObjectId;
-use novacron_protocol::api::Page;
 use novacron_protocol::identity::access::AccessKind;
-use novacron_protocol::network::view::{NetworkView, ProjectNetwork, VmPorts};
 use novacron_protocol::network::{NetworkLink, NetworkSpec};
 use uuid::Uuid;
 

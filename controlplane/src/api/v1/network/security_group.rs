@@ -1,9 +1,10 @@
 //! Handlers for `/security-groups`.
 
+use novacron_api::network::SecurityGroupView;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::store::Object;
 use novacron_protocol::identity::access::AccessKind;
-use novacron_protocol::network::security::{SecurityGroupSpec, SecurityGroupView};
+use novacron_protocol::network::security::SecurityGroupSpec;
 use novacron_protocol::{Labels, ObjectId};
 use uuid::Uuid;
 

@@ -3,22 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use novacron_api::scheduling::capacity::{WHAT_IF_VMS_MAX, WhatIfReport, WhatIfRequest};
+use novacron_api::scheduling::cost::{CostComparison, UsageReport};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::constraints::reserve;
 use novacron_controlplane_core::controllers::what_if::WhatIf;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::scheduling::usage::DAY_S;
 use novacron_controlplane_core::scheduler::HostIndex;
-use novacron_protocol::api::UtcTime;
+use novacron_protocol::capacity::FailoverCapacity;
 use novacron_protocol::host::HostCapacity;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
-use novacron_protocol::scheduling::capacity::{
-    FailoverCapacity, WHAT_IF_VMS_MAX, WhatIfReport, WhatIfRequest,
-};
-use novacron_protocol::scheduling::cloud::CostComparison;
-use novacron_protocol::scheduling::cost::{USAGE_DAYS_MAX, UsageReport};
-use novacron_protocol::{ByteCount, HostId, Timestamp, VcpuCount};
+use novacron_protocol::scheduling::cost::USAGE_DAYS_MAX;
+use novacron_protocol::{ByteCount, HostId, Timestamp, UtcTime, VcpuCount};
 
 use crate::api::find;
 use crate::api::http::extract::bad_param;

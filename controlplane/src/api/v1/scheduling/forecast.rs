@@ -3,22 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use novacron_api::scheduling::forecast::{
+    CapacityForecast, DemandForecast, HostForecastView, LoadView, RightSizingReport, VmForecastView,
+};
 use novacron_controlplane_core::forecast::advice::{SHRINK_HISTORY, advise};
 use novacron_controlplane_core::forecast::trend::cluster_usage;
 use novacron_controlplane_core::forecast::{Forecasts, Load, active_vms, reservation};
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::query::{
-    Aggregation, QueryRange, SeriesQuery, WindowFunction,
-};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
-use novacron_protocol::scheduling::forecast::{
-    CapacityForecast, DemandForecast, HostForecastView, LoadView, RightSizingReport, SizeAdvice,
-    VmForecastView,
-};
+use novacron_protocol::metrics::query::{Aggregation, QueryRange, SeriesQuery, WindowFunction};
+use novacron_protocol::scheduling::forecast::SizeAdvice;
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::{Name, Timestamp};
+use novacron_protocol::{Name, Timestamp, UtcTime};
 
 use crate::api::find;
 use crate::api::http::{ApiResponse, ApiResult};

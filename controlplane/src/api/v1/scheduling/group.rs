@@ -1,16 +1,14 @@
 //! Handlers for `/instance-groups`.
 
 use axum::http::StatusCode;
+use novacron_api::group::{InstanceGroupView, InstanceList, InstanceView};
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::scheduling::group::InstanceGroup;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::group::InstanceGroupSpec;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::scheduling::group::{
-    InstanceGroupSpec, InstanceGroupView, InstanceList, InstanceView,
-};
-use novacron_protocol::vm::VmSpec;
+use novacron_protocol::vm::{VmSpec, VmStatus};
 use novacron_protocol::{ByteCount, Digest, ImageId, ObjectId, VcpuCount};
 
 use crate::api::context::Api;

@@ -1,11 +1,12 @@
 //! Handlers for `/host-groups` and `/scheduling-policies`.
 
+use novacron_api::scheduling::policy::{HostGroupView, SchedulingPolicyView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::store::Object;
-use novacron_protocol::api::host::ResourceAmounts;
+use novacron_protocol::host::ResourceAmounts;
 use novacron_protocol::identity::access::AccessKind;
-use novacron_protocol::scheduling::host_group::{HostGroupSpec, HostGroupView};
-use novacron_protocol::scheduling::policy::{SchedulingPolicySpec, SchedulingPolicyView, Strategy};
+use novacron_protocol::scheduling::host_group::HostGroupSpec;
+use novacron_protocol::scheduling::policy::{SchedulingPolicySpec, Strategy};
 use novacron_protocol::{ObjectId, VcpuCount};
 use uuid::Uuid;
 

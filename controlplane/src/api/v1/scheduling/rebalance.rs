@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
+use novacron_api::ProblemCode;
+use novacron_api::scheduling::rebalance::{ApplyRebalance, RebalancerView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::RebalanceCommand;
 use novacron_controlplane_core::scheduler::rebalance::{self, PlanInputs};
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::scheduling::rebalance::{
-    ApplyRebalance, RebalancePlan, RebalancerSettings, RebalancerView,
-};
+use novacron_protocol::scheduling::rebalance::{RebalancePlan, RebalancerSettings};
 
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
 use crate::api::request::RequestContext;

@@ -1,15 +1,14 @@
 //! Handlers for `/pools`.
 
 use axum::http::StatusCode;
+use novacron_api::pool::{PoolProblem, StoragePoolView};
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::pool::{StoragePool, StoragePoolSpec};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::ObjectId;
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
 use novacron_protocol::identity::access::AccessKind;
-use novacron_protocol::storage::pool::{
-    PoolBackend, PoolHealth, PoolProblem, PoolSettings, StoragePoolView,
-};
+use novacron_protocol::storage::pool::{PoolBackend, PoolHealth, PoolSettings};
 
 use crate::api::context::Api;
 use crate::api::crud::handlers::{check_unchanged, respond_with_target};

@@ -1,10 +1,11 @@
 //! Handlers that change a VM's power state or delete it.
 
 use axum::http::StatusCode;
+use novacron_api::vm::VmAccepted;
 use novacron_controlplane_core::Outcome;
 use novacron_controlplane_core::command::{VmAction, VmCommand};
-use novacron_protocol::api::vm::{StopVm, VmAccepted};
 use novacron_protocol::vm::{StopMode, VmSpec};
+use novacron_protocol::wire::local::StopVm;
 
 use crate::api::find;
 use crate::api::http::problem::unexpected_outcome;

@@ -5,8 +5,8 @@
 
 use std::net::IpAddr;
 
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::vm::CloudInit;
 use serde_json::Value;
 

@@ -1,14 +1,12 @@
 //! Renders the scheduler's evaluation of each host for `vm explain`.
 
-use novacron_controlplane_core::State;
+use novacron_api::vm::{HostEvaluation, PlacementExplanation, ScorePart};
 use novacron_controlplane_core::constraints::FilterReason;
 use novacron_controlplane_core::forecast::Forecasts;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::scheduler;
-use novacron_protocol::HostId;
-use novacron_protocol::api::host::HostRef;
-use novacron_protocol::api::vm::{HostEvaluation, PlacementExplanation, ScorePart};
+use novacron_controlplane_core::{State, scheduler};
+use novacron_protocol::{HostId, HostRef};
 
 use crate::api::v1::view;
 

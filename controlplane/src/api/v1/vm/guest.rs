@@ -1,10 +1,10 @@
 //! Handlers that run commands and transfer files through a VM's guest agent.
 
+use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::VmCommand;
 use novacron_controlplane_core::resources::event::{EventKind, EventScope};
 use novacron_protocol::Millis;
-use novacron_protocol::api::ProblemCode;
 use novacron_protocol::limits::{
     GUEST_ARGS_BYTES_MAX, GUEST_CHUNK_BYTES_MAX, GUEST_STDIN_BYTES_MAX, TEXT_LEN_MAX,
 };

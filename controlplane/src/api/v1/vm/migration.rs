@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use novacron_api::ProblemCode;
+use novacron_api::migration::{MigrateVm, MigrationPlan, MigrationView, ResolveMigration};
+use novacron_api::vm::{PlacementExplanation, VmAccepted};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{MoveCommand, VmCommand};
 use novacron_controlplane_core::resources::federation::cluster_move::MovePhase;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_protocol::Name;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
-use novacron_protocol::api::vm::{PlacementExplanation, VmAccepted};
-use novacron_protocol::federation::migration::{MigrationOwner, ResolveMigration};
+use novacron_protocol::federation::migration::MigrationOwner;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::migration::{MigrationProgress, MigrationRole, diverges};
 use novacron_protocol::storage::disk_move::MoveDisks;

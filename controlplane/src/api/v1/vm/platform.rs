@@ -1,10 +1,10 @@
 //! The pinned hardware of VMs, and warnings about the hosts' firmware.
 
+use novacron_api::vm::VmView;
 use novacron_controlplane_core::command::VmCommand;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::VmId;
-use novacron_protocol::api::vm::VmView;
 use novacron_protocol::host::SecureBootKeys;
 use novacron_protocol::vm::VmSpec;
 

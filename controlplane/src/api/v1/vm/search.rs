@@ -5,9 +5,9 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use novacron_api::search::{VmGroup, VmSearchResult, VmSort};
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_protocol::api::common::search::{VmGroup, VmSearchResult, VmSort};
-use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::vm::VmStatus;
 use novacron_protocol::{Labels, Name, VmId};
 use strum::VariantArray as _;
 

@@ -3,7 +3,8 @@
 //! A spec file replaces the whole spec, so omitting a field is enough to cause these changes.
 
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_protocol::vm::{Chipset, DataDisk, DiskBus, DiskCache, ScsiController, VmSpec};
+use novacron_protocol::storage::pool::DiskCache;
+use novacron_protocol::vm::{Chipset, DataDisk, DiskBus, ScsiController, VmSpec};
 use novacron_protocol::{ByteCount, Name};
 
 /// Lists the side effects of an edit. Both VMs must have stored specs, with device addresses.

@@ -1,9 +1,9 @@
 //! Handlers for `/vms/{vm}/snapshots`.
 
 use axum::extract::Path;
+use novacron_api::vm::{SnapshotView, TakeSnapshot, VmAccepted};
 use novacron_controlplane_core::command::VmAction;
 use novacron_protocol::Name;
-use novacron_protocol::api::vm::{SnapshotView, TakeSnapshot, VmAccepted};
 use novacron_protocol::vm::VmSnapshot;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 

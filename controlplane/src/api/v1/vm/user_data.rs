@@ -1,9 +1,10 @@
 //! Encrypts the user-data in a VM spec, and reveals it to users with the permission.
 
+use novacron_api::identity::secret::UserDataView;
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::identity::secret::{REDACTED, UserDataView};
+use novacron_protocol::identity::secret::REDACTED;
 use novacron_protocol::vm::CloudInit;
 
 use crate::api::find;

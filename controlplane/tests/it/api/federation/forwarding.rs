@@ -4,12 +4,12 @@ use std::io::{BufRead as _, BufReader, Read as _};
 
 use novacron_controlplane_core::resources::identity::access::BuiltInRole;
 use novacron_protocol::Digest;
-use novacron_protocol::federation::wire::{
-    FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
-};
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::federation::{
+    FederationRequest, FederationResponse, ForwardedRequest, ForwardedUser,
+};
 use serde_json::{Value, json};
 
 use super::{audit_log, peer, peered};

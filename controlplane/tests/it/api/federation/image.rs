@@ -1,9 +1,9 @@
 //! Tests of copying images to a peer.
 
 use novacron_protocol::federation::image::{ImageRequest, ImageResponse, ImageStep};
-use novacron_protocol::federation::wire::{FederationRequest, FederationResponse};
 use novacron_protocol::storage::image::ImageManifest;
 use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::federation::{FederationRequest, FederationResponse};
 use novacron_protocol::{Digest, ImageId};
 use serde_json::{Value, json};
 

@@ -2,7 +2,8 @@
 
 use novacron_controlplane_core::command::HostCommand;
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{ObservedVm, VmState};
+use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{HostId, VmId};
 use serde_json::{Value, json};
 

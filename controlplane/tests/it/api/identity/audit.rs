@@ -3,13 +3,14 @@
 use std::io::Read as _;
 use std::net::{SocketAddr, TcpListener};
 
+use novacron_api::identity::audit::AuditPage;
 use novacron_controlplane::audit::{AuditMaintenance, forward_to_syslog};
 use novacron_controlplane::peers::PeerSessions;
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::audit::{AuditEntry, AuditRetention};
 use novacron_controlplane_core::command::AuditCommand;
 use novacron_protocol::Millis;
-use novacron_protocol::identity::audit::{AuditPage, AuditRecord, AuditResult, ChainLink};
+use novacron_protocol::identity::audit::{AuditRecord, AuditResult, ChainLink};
 use serde_json::json;
 
 use crate::api::fixture::{TestMember, TestResponse, eventually};

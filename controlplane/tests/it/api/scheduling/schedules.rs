@@ -3,7 +3,7 @@
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{ScheduleCommand, VmCommand};
 use novacron_protocol::Timestamp;
-use novacron_protocol::backup::schedule::{RunKey, RunReport, RunState, ScheduleRun};
+use novacron_protocol::schedule::{RunKey, RunReport, RunState, ScheduleRun};
 use serde_json::{Value, json};
 
 use crate::api::fixture::TestMember;

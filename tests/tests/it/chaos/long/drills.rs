@@ -6,7 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::cluster::drill::DrillView;
+use novacron_api::cluster::DrillView;
 use novacron_protocol::host::Connectivity;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::hypervisor::{self, Driver};

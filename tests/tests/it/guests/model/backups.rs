@@ -4,8 +4,8 @@ use std::time::Duration;
 use std::{mem, thread};
 
 use anyhow::{Context, Result, ensure};
+use novacron_api::backup::BackupView;
 use novacron_protocol::backup::catalog::BackupState;
-use novacron_protocol::backup::view::BackupView;
 use novacron_tests::wait;
 use rand::Rng as _;
 use serde_json::Value;

@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::{VmStatus, VmView};
-use novacron_protocol::vm::DiskBus;
+use novacron_api::vm::VmView;
+use novacron_protocol::vm::{DiskBus, VmStatus};
 use novacron_tests::lab::process;
 use novacron_tests::wait;
 

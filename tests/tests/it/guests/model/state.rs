@@ -5,8 +5,9 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use novacron_protocol::api::vm::{VmStatus, VmView};
-use novacron_protocol::backup::view::BackupView;
+use novacron_api::backup::BackupView;
+use novacron_api::vm::VmView;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::virsh;
 use novacron_tests::lab::{Lab, guest};
 use rand::RngCore;

@@ -3,8 +3,8 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use novacron_protocol::api::vm::VmStatus::{Paused, Running, Stopped};
 use novacron_protocol::vm::Nic;
+use novacron_protocol::vm::VmStatus::{Paused, Running, Stopped};
 use novacron_tests::wait;
 use rand::Rng;
 use rand::seq::IteratorRandom;

@@ -7,14 +7,15 @@ use novacron_agent_core::schedule::HostJobs;
 use novacron_controlplane_core::command::{HostCommand, ScheduleCommand, VmCommand};
 use novacron_controlplane_core::controllers::schedule::reconcile;
 use novacron_controlplane_core::{Command, State};
-use novacron_protocol::backup::schedule::{
-    AttemptStatus, CronTimes, DesiredSchedule, MissedRunPolicy, RunKey, RunTotals, ScheduleAction,
-    ScheduleSettings,
-};
 use novacron_protocol::encoding::record;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::SCHEDULE_RUNS_RETAINED;
-use novacron_protocol::vm::{HaPolicy, ObservedVm, VmState};
+use novacron_protocol::schedule::{
+    AttemptStatus, CronTimes, DesiredSchedule, MissedRunPolicy, RunKey, RunTotals, ScheduleAction,
+    ScheduleSettings,
+};
+use novacron_protocol::vm::{HaPolicy, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, Labels, ObjectId, Timestamp};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};

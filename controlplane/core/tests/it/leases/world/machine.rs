@@ -11,9 +11,9 @@ use novacron_agent_core::{
     VmTask,
 };
 use novacron_protocol::host::{HostSummary, HypervisorHealth};
-use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::vm::lease::{KILL_MARGIN, TTL};
 use novacron_protocol::wire::agent::Heartbeat;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::{Millis, VmId};
 
 use super::{DriftingClock, Packet, STEP, SimRng};

@@ -3,17 +3,17 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use novacron_api::cluster::overview::{OverviewProblem, ProblemSubject};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::constraints::rules::{RuleViolation, violations_of};
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
 use novacron_protocol::Name;
-use novacron_protocol::api::cluster::overview::{OverviewProblem, ProblemSubject};
-use novacron_protocol::api::metrics::alert::AlertSeverity::{self, Critical, Info, Warning};
-use novacron_protocol::api::metrics::query::SeriesLabels;
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::metrics::alert::AlertSeverity::{self, Critical, Info, Warning};
+use novacron_protocol::metrics::query::SeriesLabels;
+use novacron_protocol::vm::VmStatus;
 
 use crate::api::request::RequestContext;
 

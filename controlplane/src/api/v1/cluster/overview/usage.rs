@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use novacron_api::cluster::overview::{BusyVm, Overview, OverviewUsage};
 use novacron_controlplane_core::State;
-use novacron_protocol::Timestamp;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::cluster::overview::{BusyVm, Overview, OverviewUsage};
-use novacron_protocol::api::metrics::query::WindowFunction::{Last, Rate};
-use novacron_protocol::api::metrics::query::{
+use novacron_protocol::metrics::query::WindowFunction::{Last, Rate};
+use novacron_protocol::metrics::query::{
     Aggregation, LabelMatcher, QueryRange, QueryResult, ResultSeries, SeriesQuery,
 };
+use novacron_protocol::{Timestamp, UtcTime};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::request::RequestContext;

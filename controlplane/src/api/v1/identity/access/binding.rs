@@ -1,27 +1,26 @@
 //! Handlers for `/bindings`, which give roles to users and groups.
 
 use axum::http::StatusCode;
+use novacron_api::identity::access::{BindingInput, BindingSubject, BindingView};
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::identity::access::{Binding, BindingSpec, Subject};
 use novacron_controlplane_core::resources::user::UserSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::ObjectId;
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
-use novacron_protocol::identity::access::{
-    AccessKind, BindingInput, BindingSubject, BindingView, Verb,
-};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::BINDING_GROUP_CHARS_MAX;
 
 use crate::api::context::Api;
-use crate::api::crud::ApiKind;
 use crate::api::crud::handlers::{check_unchanged, respond_with_target};
+use crate::api::crud::{self, ApiKind};
 use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
 use crate::api::v1::view;
-use crate::api::{crud, diff, find};
+use crate::api::{diff, find};
 
 pub(crate) fn group() -> RouteGroup {
     let example = BindingInput {

@@ -1,13 +1,14 @@
 //! Handlers for `/roles`. The built-in roles are listed with the custom ones but are not stored.
 
+use novacron_api::ProblemCode;
+use novacron_api::identity::access::{RoleInput, RoleView};
+use novacron_api::resource::ResourceManifest;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::identity::access::{
     BuiltInRole, CustomRole, Permissions, RoleSpec,
 };
 use novacron_controlplane_core::store::{Metadata, Object, default_project};
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::resource::ResourceManifest;
-use novacron_protocol::identity::access::{AccessKind, PermissionRule, RoleInput, RoleView, Verb};
+use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::limits::ROLE_RULES_MAX;
 use novacron_protocol::{Labels, LogIndex, ObjectId};
 use uuid::Uuid;

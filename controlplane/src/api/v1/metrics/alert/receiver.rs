@@ -1,14 +1,12 @@
 //! Handlers for `/receivers`.
 
+use novacron_api::alert::{ReceiverTestResult, ReceiverView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::store::{Object, default_project};
-use novacron_protocol::ObjectId;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::{
-    Alert, AlertSeverity, ReceiverSpec, ReceiverTarget, ReceiverTestResult, ReceiverView,
-};
-use novacron_protocol::api::metrics::query::LabelMatcher;
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::metrics::alert::{Alert, AlertSeverity, ReceiverSpec, ReceiverTarget};
+use novacron_protocol::metrics::query::LabelMatcher;
+use novacron_protocol::{ObjectId, UtcTime};
 use uuid::Uuid;
 
 use super::validate;

@@ -1,17 +1,16 @@
 //! Handlers for `/alert-rules`. Updating a built-in rule stores a replacement, and deleting the
 //! replacement brings the built-in rule back.
 
+use novacron_api::ProblemCode;
+use novacron_api::alert::AlertRuleView;
+use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::alert::AlertRule;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
-use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::metrics::alert::{
-    AlertCondition, AlertRuleSpec, AlertRuleView, AlertSeverity,
-};
-use novacron_protocol::api::metrics::query::{SeriesQuery, WindowFunction};
-use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::metrics::alert::{AlertCondition, AlertRuleSpec, AlertSeverity};
+use novacron_protocol::metrics::query::{SeriesQuery, WindowFunction};
 use uuid::Uuid;
 
 use super::validate;

@@ -1,12 +1,12 @@
 //! Handlers for `/silences`.
 
+use novacron_api::alert::SilenceView;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::store::Object;
-use novacron_protocol::api::UtcTime;
-use novacron_protocol::api::metrics::alert::{SilenceSpec, SilenceView};
-use novacron_protocol::api::metrics::query::LabelMatcher;
 use novacron_protocol::identity::access::AccessKind;
-use novacron_protocol::{ObjectId, Timestamp};
+use novacron_protocol::metrics::alert::SilenceSpec;
+use novacron_protocol::metrics::query::LabelMatcher;
+use novacron_protocol::{ObjectId, Timestamp, UtcTime};
 use uuid::Uuid;
 
 use super::validate;

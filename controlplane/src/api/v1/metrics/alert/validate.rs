@@ -2,11 +2,11 @@
 
 use std::fmt::Display;
 
-use novacron_protocol::api::metrics::alert::{
+use novacron_protocol::encoding::tagged;
+use novacron_protocol::metrics::alert::{
     ALERT_TEXT_LEN_MAX, AlertCondition, AlertRuleSpec, ReceiverSpec, ReceiverTarget, SilenceSpec,
 };
-use novacron_protocol::api::metrics::query::{LabelMatcher, SeriesQuery};
-use novacron_protocol::encoding::tagged;
+use novacron_protocol::metrics::query::{LabelMatcher, SeriesQuery};
 use novacron_protocol::wire::telemetry::catalog;
 use serde::Serialize;
 

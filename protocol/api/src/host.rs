@@ -1,0 +1,141 @@
+//! Hypervisor hosts.
+
+use novacron_protocol::host::{Connectivity, HostCpu, HostNetworks, HostPlatform, ResourceAmounts};
+use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
+use novacron_protocol::scheduling::dedicated::DedicatedPoolView;
+use novacron_protocol::scheduling::rules::Taint;
+use novacron_protocol::vm::VmState;
+use novacron_protocol::vm::unmanaged::UnmanagedDisk;
+use novacron_protocol::{ByteCount, HostId, Name, OperationId, UtcTime, VcpuCount, VmId};
+use serde::{Deserialize, Serialize};
+
+use crate::resource::ResourceMeta;
+
+/// Host settings that operators can change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HostSpec {
+    /// Why the host is cordoned; `null` if it accepts new VMs.
+    pub cordon: Option<String>,
+    /// Taints that a VM must tolerate to be placed on the host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 16))]
+    pub taints: Vec<Taint>,
+}
+
+/// Request body of `POST /hosts/{host}/cordon`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CordonHost {
+    /// Human-readable reason for the cordon: 1 to 1,024 bytes without control characters.
+    pub reason: String,
+}
+
+/// Request body of `POST /hosts/{host}/confirm-down`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ConfirmDown {
+    /// The VMs to recreate from their images on other hosts. Their old disks are deleted if the
+    /// failed host reconnects.
+    #[serde(default)]
+    pub vms: LostVms,
+}
+
+/// Selects the VMs to restart after their host has failed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum LostVms {
+    /// Restarts only the VMs that are configured for high availability.
+    #[default]
+    Protected,
+    All,
+}
+
+/// A libvirt domain that this cluster does not manage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DomainView {
+    /// UUID of the domain.
+    pub id: VmId,
+    /// Domain name in libvirt; arbitrary text.
+    pub name: String,
+    pub state: VmState,
+    pub cpus: VcpuCount,
+    pub memory: ByteCount,
+    pub disks: Vec<UnmanagedDisk>,
+    /// Reasons why the domain cannot be adopted; empty if it can.
+    pub blockers: Vec<String>,
+    /// Settings and devices that the VM would lose at its next start. Adoption then needs `force`.
+    pub dropped: Vec<String>,
+}
+
+/// Request body of `POST /hosts/{host}/domains/{domain}/adopt`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AdoptDomain {
+    /// Name of the new VM. Defaults to the domain name.
+    #[serde(default)]
+    pub name: Option<Name>,
+    /// Whether to adopt a domain that would lose settings or devices.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A storage pool: a directory for VM disks on a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PoolView {
+    pub name: Name,
+    /// Allocatable size of the pool's file system, which other pools may share.
+    pub capacity: ByteCount,
+    pub free: ByteCount,
+}
+
+/// A hypervisor host. Its labels come from the agent's configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HostView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<HostId>,
+    pub spec: HostSpec,
+    pub connectivity: Connectivity,
+    pub connectivity_since: UtcTime,
+    /// Software version of the agent. This field, `hypervisor` and `capacity` are `null` until the
+    /// agent first connects.
+    pub agent_version: Option<String>,
+    pub hypervisor: Option<String>,
+    /// The drain operation in progress, if any.
+    #[serde(default)]
+    pub drain: Option<OperationId>,
+    /// Resources that the scheduler may allocate.
+    pub capacity: Option<ResourceAmounts>,
+    /// Total resources allocated to the host's VMs.
+    pub allocated: ResourceAmounts,
+    pub free: ResourceAmounts,
+    /// The host's named storage pools.
+    #[serde(default)]
+    pub pools: Vec<PoolView>,
+    /// CPUs for pinning, hugepages and device pools. They are not part of `capacity`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dedicated: Vec<DedicatedPoolView>,
+    /// The host's bridges and libvirt networks; `null` if the agent cannot list them.
+    pub networks: Option<HostNetworks>,
+    /// The host's physical CPUs; `null` until the agent first connects.
+    pub cpu: Option<HostCpu>,
+    /// The virtual CPUs, machine types and firmware that the host offers, if it reports them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub platform: Option<HostPlatform>,
+    /// What a cloud host offers. Absent for other hosts, and until the agent first connects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cloud: Option<CloudOffer>,
+    /// The secret that holds the credentials of a cloud host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<SecretRef>,
+    /// Number of VMs placed on the host.
+    pub vms: u32,
+}

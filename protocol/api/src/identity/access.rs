@@ -1,0 +1,82 @@
+//! Roles, their bindings, and the resulting permissions.
+
+use novacron_protocol::identity::access::PermissionRule;
+use novacron_protocol::{Name, ObjectId};
+use serde::{Deserialize, Serialize};
+
+use crate::resource::ResourceMeta;
+
+/// The permissions of a role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RoleInput {
+    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
+    pub rules: Vec<PermissionRule>,
+}
+
+/// A built-in or custom role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RoleView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: RoleInput,
+    /// Whether the role is predefined and cannot be changed.
+    pub built_in: bool,
+}
+
+/// The user or group to which a binding gives a role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum BindingSubject {
+    User {
+        name: Name,
+    },
+    Group {
+        /// Name of the group. Groups from an OIDC provider start with `oidc:`.
+        #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 256))]
+        #[cfg_attr(feature = "openapi", schema(pattern = r"^[^\x00-\x1f\x7f-\x9f]+$"))]
+        name: String,
+    },
+}
+
+/// The settings of a binding. They cannot change after its creation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BindingInput {
+    pub subject: BindingSubject,
+    pub role: Name,
+    /// Whether the role applies to the cluster and all projects. Such a binding must be created in
+    /// the project `default`.
+    #[serde(default)]
+    pub cluster_wide: bool,
+}
+
+/// The assignment of a role to a user or group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BindingView {
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ObjectId>,
+    pub spec: BindingInput,
+}
+
+/// Response to `GET /auth/can-i`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AccessDecision {
+    pub allowed: bool,
+}
+
+/// Response to `GET /auth/permissions`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PermissionsView {
+    /// The caller's cluster-wide permissions.
+    pub cluster: Vec<PermissionRule>,
+    /// The caller's permissions in the requested project, including the cluster-wide ones.
+    pub project: Vec<PermissionRule>,
+}

@@ -1,0 +1,29 @@
+//! Simulations of failures and of new VMs.
+
+use novacron_protocol::capacity::{AdditionImpact, FailureImpact, WhatIfAddition};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of VMs that one simulation adds.
+pub const WHAT_IF_VMS_MAX: u32 = 1_000;
+
+/// Request body of `POST /what-if`. The failures happen first, then the VMs are added.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WhatIfRequest {
+    /// Id or name of a host that fails.
+    pub host: Option<String>,
+    /// A rack whose hosts fail.
+    pub rack: Option<String>,
+    /// A site whose hosts fail. Together with `rack`, only that rack of this site fails.
+    pub site: Option<String>,
+    pub add: Option<WhatIfAddition>,
+}
+
+/// Result of a simulation. Each part is `null` unless it was requested.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WhatIfReport {
+    pub failure: Option<FailureImpact>,
+    pub addition: Option<AdditionImpact>,
+}

@@ -1,0 +1,31 @@
+//! The rebalancer and its plans.
+
+use novacron_protocol::ByteCount;
+use novacron_protocol::scheduling::rebalance::{PlannedMove, RebalancerSettings, ReviewedMove};
+use serde::{Deserialize, Serialize};
+
+/// Request body of `POST /rebalancer/apply`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ApplyRebalance {
+    /// If set, the request fails unless the current plan has exactly these moves.
+    pub moves: Option<Vec<ReviewedMove>>,
+}
+
+/// The settings and activity of the rebalancer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RebalancerView {
+    pub settings: RebalancerSettings,
+    /// The moves of the plan in progress that have started, in order.
+    pub started: Vec<PlannedMove>,
+    /// Its remaining moves.
+    pub queued: Vec<PlannedMove>,
+    /// Why the latest plan ended early, if it did.
+    pub stopped_because: Option<String>,
+    /// What remains of `moves_per_hour`.
+    pub moves_left: u32,
+    /// What remains of `bytes_per_hour`.
+    pub bytes_left: ByteCount,
+}

@@ -1,0 +1,130 @@
+//! Failure drills: faults that are injected on purpose, for a limited time.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{DRILL_DELAY_MAX, DRILL_DURATION_MAX};
+use crate::{Millis, Name};
+
+/// The failure that a drill causes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum DrillFault {
+    /// The leader drops all packets of members and agents, and refuses API requests.
+    StopLeader {},
+    /// The host's agent drops all packets.
+    IsolateHost { host: Name },
+    /// The agents of the hosts with this `site` label exchange packets only with each other.
+    IsolateSite { site: Name },
+    /// The host's agent loses and delays packets.
+    DegradeLink {
+        host: Name,
+        /// Percentage of the packets that are lost in each direction.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(maximum = 99))]
+        loss_percent: u8,
+        /// Time added to each round trip, up to 5 seconds.
+        #[serde(default)]
+        delay_ms: Millis,
+    },
+    /// The VM's domain is forced off, without a change to its desired state.
+    KillVm {
+        vm: Name,
+        /// The VM's project. Defaults to `default`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        project: Option<Name>,
+    },
+}
+
+impl fmt::Display for DrillFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::StopLeader {} => f.write_str("stop the leader"),
+            Self::IsolateHost { host } => write!(f, "isolate host {host}"),
+            Self::IsolateSite { site } => write!(f, "isolate site {site}"),
+            Self::DegradeLink { host, loss_percent, delay_ms } => write!(
+                f,
+                "degrade the link of host {host} ({loss_percent}% loss, {delay_ms} delay)"
+            ),
+            Self::KillVm { vm, .. } => write!(f, "kill VM {vm}"),
+        }
+    }
+}
+
+/// Numbers of hosts and VMs that a fault affects. A host counts with all its VMs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BlastRadius {
+    pub hosts: u32,
+    pub vms: u32,
+}
+
+/// Request body of `POST /drills`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StartDrill {
+    /// The name in the drill file.
+    pub experiment: Name,
+    pub fault: DrillFault,
+    /// Time after which the fault expires, from 1 second to 30 minutes.
+    pub duration_ms: Millis,
+    /// Time that the cluster gets to recover afterwards, from 1 second to 30 minutes.
+    pub recovery_ms: Millis,
+    /// The drill is refused if its fault would affect more hosts or VMs.
+    pub blast_radius: BlastRadius,
+}
+
+impl StartDrill {
+    /// Checks the bounds of all fields.
+    ///
+    /// # Errors
+    /// The JSON pointer of the first invalid field, and a message.
+    pub fn check(&self) -> Result<(), (&'static str, String)> {
+        let times = [("/duration_ms", self.duration_ms), ("/recovery_ms", self.recovery_ms)];
+        for (pointer, time) in times {
+            if !(Millis(1_000)..=DRILL_DURATION_MAX).contains(&time) {
+                return Err((pointer, format!("must be from 1s to {DRILL_DURATION_MAX}")));
+            }
+        }
+        match self.fault {
+            DrillFault::DegradeLink { loss_percent: 100.., .. } => {
+                Err(("/fault/loss_percent", "must be at most 99".to_owned()))
+            }
+            DrillFault::DegradeLink { delay_ms, .. } if delay_ms > DRILL_DELAY_MAX => {
+                Err(("/fault/delay_ms", format!("must be at most {}", DRILL_DELAY_MAX.0)))
+            }
+            DrillFault::DegradeLink { loss_percent: 0, delay_ms: Millis(0), .. } => {
+                Err(("/fault", "needs `loss_percent` or `delay_ms`".to_owned()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// How a drill ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum DrillOutcome {
+    /// The hypothesis held.
+    Passed,
+    /// The cluster did not recover in time.
+    Failed,
+    /// The drill was ended early.
+    Aborted,
+}
+
+/// Request body of `POST /drills/{drill}/finish`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DrillResult {
+    pub outcome: DrillOutcome,
+    /// The cause of the outcome: 1 to 1,024 bytes without control characters.
+    pub reason: String,
+}

@@ -1,0 +1,278 @@
+//! The desired state that the leader sends to a host, and the state that the host observes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::catalog::DesiredBackup;
+use crate::backup::repository::RepositoryAccess;
+use crate::backup::restore::{DesiredRestore, ObservedRestore};
+use crate::encoding::tagged::is_default;
+use crate::federation::migration::DesiredMove;
+use crate::federation::recovery::OwnershipClaim;
+use crate::identity::pki::TrustBundle;
+use crate::migration::{MigrationOutcome, MigrationRole};
+use crate::network::security::DesiredFirewall;
+use crate::network::{DesiredNetwork, NetworkPort};
+use crate::schedule::DesiredSchedule;
+use crate::scheduling::cloud::{CloudPolicy, DesiredCloud};
+use crate::scheduling::dedicated::DedicatedAssignment;
+use crate::storage::disk_move::{DiskMove, DiskMoveOutcome};
+use crate::storage::image::{ImageBoot, ImageFile};
+use crate::storage::pool::DesiredPool;
+use crate::storage::replica::{DesiredReplica, ReplicationSide};
+use crate::vm::{
+    DiskOrigin, DiskRetention, HaPolicy, HardwareVersion, Nic, OnDisconnect, OneShotAction,
+    PlatformPin, StopMode, TargetState, VmSpec, VmState,
+};
+use crate::{ClusterId, Generation, Name, VmId};
+
+/// The desired state of one VM, as sent by the leader to the VM's host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DesiredVm {
+    pub id: VmId,
+    pub name: Name,
+    /// The VM's project; `None` for the default project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Name>,
+    /// Name of the libvirt domain, if it differs from `name`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain_name: Option<Name>,
+    /// The [`DesiredSet::generation`] at which this VM's desired state last changed. The agent
+    /// includes this number in its reports. The leader can thus tell whether a reported failure
+    /// belongs to the latest request.
+    pub revision: Generation,
+    pub target: TargetState,
+    pub stop_mode: StopMode,
+    /// Total number of restarts requested for the VM. The agent restarts the VM when this number
+    /// exceeds the number of restarts that it has handled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restarts: u32,
+    pub spec: VmSpec,
+    /// Overrides the spec's `machine` and `cpu_model`. `None` if the host reports no platform.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pin: Option<PlatformPin>,
+    /// The VM's NUMA nodes, CPUs and PCI devices on this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedicated: Option<Box<DedicatedAssignment>>,
+    /// Whether the VM has lost its reservation to a preemption. The control plane reads this back
+    /// after it was restored from a backup.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub preempted: bool,
+    /// The image that the VM boots from. `None` if the VM is an existing libvirt domain that
+    /// NovaCron took over.
+    pub boot: Option<ImageBoot>,
+    /// The images in the VM's CD drives.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub media: Vec<ImageBoot>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub migration_role: MigrationRole,
+    /// The latest action, such as a reset or snapshot, that was requested for the VM. The agent
+    /// runs it at most once.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub action: Option<OneShotAction>,
+    /// Initial content of the VM's disks; ignored once they exist.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub origin: DiskOrigin,
+    /// Whether a host has reported the VM with its disks. A missing disk is then lost, and must not
+    /// be created again, even by an agent that has lost its own records.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disks_created: bool,
+    /// The backup that the disks come from, if `origin` is [`DiskOrigin::Backup`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<DesiredRestore>>,
+    /// The disks to retain when the VM is removed from this host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub retention: DiskRetention,
+    /// Fencing token for shared disks. It grows when the VM is placed or fails over, but not when
+    /// it migrates.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub epoch: u64,
+    /// Number of reverts and in-place restores requested so far. With `epoch`, it determines the
+    /// generation id, by which a guest learns that its disks went back in time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rollbacks: u32,
+    /// The disk that is moving to another pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_move: Option<Box<DiskMove>>,
+    /// The NICs that are on managed networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<NetworkPort>,
+    /// Set if the other host in `migration_role` belongs to another cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_move: Option<DesiredMove>,
+    /// Set if a recovery plan has offered the VM to a peer. The agent only stores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<OwnershipClaim>,
+}
+
+impl DesiredVm {
+    /// Returns the port of `nic`, if it is on a managed network.
+    pub fn port(&self, nic: &Nic) -> Option<&NetworkPort> {
+        self.ports.iter().find(|port| Some(port.slot) == nic.slot)
+    }
+
+    /// Returns the name of the VM's libvirt domain, which stays when the VM is renamed.
+    pub fn domain_name(&self) -> &Name {
+        self.domain_name.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Returns the pinned hardware version, or the first one for a VM without a pin.
+    pub fn hardware_version(&self) -> HardwareVersion {
+        self.pin.as_ref().map(|pin| pin.hardware_version).unwrap_or_default()
+    }
+
+    /// Iterates over the images that the VM needs: its boot image and its CD images.
+    pub fn images(&self) -> impl Iterator<Item = &ImageBoot> {
+        self.boot.iter().chain(&self.media)
+    }
+
+    /// Returns the image file that backs the root disk, if the VM has a root disk.
+    pub fn boot_disk(&self) -> Option<&ImageFile> {
+        self.boot.as_ref()?.disk()
+    }
+}
+
+/// The complete desired state of one host. The agent leaves unlisted VMs alone; deletion is
+/// requested with [`TargetState::Absent`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DesiredSet {
+    pub generation: Generation,
+    /// Whether automatic failover is switched off, for example during network maintenance. VMs then
+    /// keep running even if the host's lease expires.
+    pub disarmed: bool,
+    /// The host's VMs, sorted by id.
+    pub vms: Vec<DesiredVm>,
+    /// Disk replicas that this host sends or stores, sorted by VM id. The agent deletes stored
+    /// replicas that are not listed here. It makes an exception for a VM that is failing over to
+    /// this host, because that VM's disks are created from the replica.
+    pub replicas: Vec<DesiredReplica>,
+    /// Backups that this host must make.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<DesiredBackup>,
+    /// The repositories that the host's backups, restores and schedules use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repositories: Vec<RepositoryAccess>,
+    /// The schedules that select VMs on this host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<DesiredSchedule>,
+    /// The managed networks of this host, sorted by id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<DesiredNetwork>,
+    /// The security groups of this host's VMs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub firewall: DesiredFirewall,
+    /// The storage pools of this host, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<DesiredPool>,
+    /// The CAs of the other clusters with whose hosts this host exchanges a VM or a replica.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub foreign_clusters: BTreeMap<ClusterId, TrustBundle>,
+    /// Set once an operator has given the host credentials for a cloud.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cloud: Option<Box<DesiredCloud>>,
+}
+
+impl DesiredSet {
+    /// Whether `vm` may keep running without a lease, because the pools of all its disks admit
+    /// only one writer.
+    pub fn is_fenced_by_storage(&self, vm: &DesiredVm) -> bool {
+        let fences = |name: &Option<Name>| {
+            self.pools.iter().any(|pool| pool.fences && Some(&pool.name) == name.as_ref())
+        };
+        let root = vm.boot_disk().map(|_| &vm.spec.root.pool);
+        let mut pools = vm.spec.disks.iter().map(|disk| &disk.pool).chain(root).peekable();
+        vm.spec.ha == HaPolicy::Restart
+            && vm.spec.on_disconnect == OnDisconnect::Keep
+            && pools.peek().is_some()
+            && pools.all(fences)
+    }
+}
+
+crate::impl_tagged!(DesiredVm, DesiredSet);
+
+impl DesiredSet {
+    /// Removes what an agent from before federation cannot decode. Such an agent then fails to
+    /// connect to the other cluster, which aborts a migration.
+    pub fn strip_federation(&mut self) {
+        self.foreign_clusters.clear();
+        self.cloud = None;
+        for vm in &mut self.vms {
+            (vm.cluster_move, vm.claim) = (None, None);
+            vm.spec.placement.cloud = CloudPolicy::Never;
+        }
+        self.replicas.retain(|it| !matches!(it.side, ReplicationSide::PeerSender { .. }));
+        for replica in &mut self.replicas {
+            // The agent would delete a replica that is not listed.
+            if matches!(replica.side, ReplicationSide::PeerReceiver { .. }) {
+                replica.side = ReplicationSide::Receiver { from: None };
+            }
+        }
+    }
+}
+
+/// An agent's report on one VM.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+pub struct ObservedVm {
+    pub id: VmId,
+    /// The [`DesiredVm::revision`] that the agent acted on.
+    pub revision: Generation,
+    pub state: VmState,
+    /// Number of restart requests that the agent has handled for this VM. A restart also counts as
+    /// handled if it was cancelled by a request to pause the VM.
+    pub restarts: u32,
+    /// Explains why the VM is `Failed` or still `Preparing`, or describes a change made to the VM
+    /// outside NovaCron. May be empty. At most `TEXT_LEN_MAX` bytes.
+    pub reason: String,
+    /// Outcome of the migration in [`DesiredVm::migration_role`], once it is final.
+    pub migration_outcome: Option<MigrationOutcome>,
+    /// Sequence number of the last [`OneShotAction`], such as a reset or snapshot, that the agent
+    /// finished for this VM.
+    pub actions: u32,
+    /// Error message of the last [`OneShotAction`], such as a reset or snapshot. Empty on success.
+    /// At most `TEXT_LEN_MAX` bytes.
+    pub action_failure: String,
+    /// The [`DesiredVm::revision`] from which the libvirt domain was last defined. Spec changes in
+    /// later revisions have not reached the guest.
+    pub defined: Generation,
+    /// Whether the VM has internal snapshots.
+    pub has_snapshots: bool,
+    /// Whether the agent forced the guest off in this `revision`, because a shutdown timed out.
+    pub forced_off: bool,
+    /// Last known IP addresses of a running or paused guest. At most `VM_ADDRESSES_MAX`.
+    pub addresses: Vec<IpAddr>,
+    /// Progress of [`DesiredVm::restore`].
+    pub restore: Option<Box<ObservedRestore>>,
+    /// Result of the current phase of [`DesiredVm::disk_move`], once it is final.
+    pub disk_move: Option<Box<DiskMoveOutcome>>,
+}
+
+impl ObservedVm {
+    /// Explains [`Self::forced_off`] to users.
+    pub const FORCED_OFF: &str = "the guest did not shut down in time and was forced off; \
+        unsaved data may be lost (see `stop_timeout`)";
+
+    /// Creates a VM status report with the given `state` and all other fields empty.
+    pub fn new(id: VmId, revision: Generation, state: VmState) -> Self {
+        Self {
+            id,
+            revision,
+            state,
+            restarts: 0,
+            reason: String::new(),
+            actions: 0,
+            action_failure: String::new(),
+            defined: revision,
+            migration_outcome: None,
+            has_snapshots: false,
+            forced_off: false,
+            addresses: Vec::new(),
+            restore: None,
+            disk_move: None,
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Protocol of the agent's local admin socket, for use when the control plane is unreachable. A
+//! request and its response are one line of JSON each.
+
+use serde::{Deserialize, Serialize};
+
+use crate::limits::STOP_GRACE_MAX;
+use crate::vm::{StopMode, TargetState, VmState};
+use crate::{Millis, Name, VmId};
+
+/// A request to the agent's admin socket. `vm` is a VM id or name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum LocalRequest {
+    List,
+    /// Starts a VM. The agent responds as soon as it accepts the request.
+    Start {
+        vm: String,
+    },
+    Stop {
+        vm: String,
+        how: StopVm,
+    },
+    /// Suspends the guest's vCPUs.
+    Pause {
+        vm: String,
+    },
+    /// Resumes the guest, regardless of how it was paused.
+    Resume {
+        vm: String,
+    },
+    /// Resets the guest. The agent responds when the reset is done.
+    Reset {
+        vm: String,
+    },
+    /// Reads the tail of the serial console log.
+    Console {
+        vm: String,
+        bytes_max: u32,
+    },
+}
+
+/// A response from the agent's admin socket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LocalResponse {
+    Vms(Vec<LocalVm>),
+    /// Console output, lossily converted to UTF-8.
+    Console(String),
+    Rejected(String),
+}
+
+/// The agent's view of a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalVm {
+    pub id: VmId,
+    pub name: Name,
+    pub state: VmState,
+    pub target: TargetState,
+    /// Whether `target` is a local override: an operator changed the VM's target state directly on
+    /// this host, and the control plane has not accepted the change yet.
+    pub overridden: bool,
+    /// Why the VM has not reached its target state. Empty if it has.
+    pub reason: String,
+}
+
+/// Request body of `POST /vms/{vm}/stop` and `/restart`. An empty body selects the defaults.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StopVm {
+    #[serde(default)]
+    pub mode: StopChoice,
+    /// Time that the guest gets to shut down before it is forced off. Defaults to the VM's
+    /// `stop_timeout`; the maximum is 10 minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub within_ms: Option<Millis>,
+}
+
+impl StopVm {
+    /// Converts the request to a [`StopMode`].
+    ///
+    /// # Errors
+    /// If `within_ms` exceeds [`STOP_GRACE_MAX`] or is combined with a forced stop.
+    pub fn stop_mode(self) -> Result<StopMode, String> {
+        match (self.mode, self.within_ms) {
+            (StopChoice::Graceful, None) => Ok(StopMode::Graceful),
+            (StopChoice::Graceful, Some(grace)) if grace > STOP_GRACE_MAX => {
+                Err(format!("must be at most {}, not {}", STOP_GRACE_MAX.0, grace.0))
+            }
+            (StopChoice::Graceful, Some(grace)) => Ok(StopMode::Within(grace)),
+            (StopChoice::Force, None) => Ok(StopMode::Force),
+            (StopChoice::Force, Some(_)) => Err("cannot be combined with a forced stop".to_owned()),
+        }
+    }
+}
+
+/// How to stop a VM.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum StopChoice {
+    /// Requests an ACPI shutdown, and forces the VM off after the grace period.
+    #[default]
+    Graceful,
+    /// Forces the VM off immediately.
+    Force,
+}
