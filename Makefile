@@ -27,7 +27,7 @@ LAB := target/debug/novacron-lab
 # every library from this build.
 BUILD := $(CARGO) build --locked --workspace --test tidy \
 	--bin novacron --bin novacron-agent --bin novacron-controlplane --bin novacron-lab
-TERRAFORM := --manifest-path cli/terraform/Cargo.toml
+TERRAFORM := --manifest-path clients/terraform/Cargo.toml
 TERRAFORM_BUILD := $(TERRAFORM) --locked --target-dir target/terraform
 
 .PHONY: help

@@ -95,11 +95,11 @@ suite-terraform: $(if $(NOVACRON_BIN_DIR),,build) ## Lint the provider, and test
 	$(CARGO) deny --log-level error $(TERRAFORM) check bans licenses sources
 	$(CARGO) test $(TERRAFORM_BUILD) --quiet
 	$(CARGO) build $(TERRAFORM_BUILD)
-	cli/terraform/test/run.sh opentofu target/terraform/debug/terraform-provider-novacron
+	clients/terraform/test/run.sh opentofu target/terraform/debug/terraform-provider-novacron
 
 suite-inventory: $(if $(NOVACRON_BIN_DIR),,build) ## Test `novacron inventory` with Ansible (root)
 	@packaging/setup.sh automation
-	cli/terraform/test/run.sh ansible
+	clients/terraform/test/run.sh ansible
 
 suite-package: package lab-guest ## Install and test the packages in Debian 12 containers with systemd
 	@packaging/setup.sh debian

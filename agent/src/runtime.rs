@@ -27,8 +27,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use calls::HypervisorCalls;
+use drift_check::DriftCheckQueue;
+use executor::Executor;
+use input::LoopInput;
+use journal_writer::JournalWriter;
+use lease::LeaseHolder;
 use novacron_agent_core::{HostReconciler, TaskOutcome};
-use novacron_daemon::repository::StepServer;
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
@@ -36,10 +41,16 @@ use novacron_protocol::storage::pool::PoolReport;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Generation, HostId, MemberId, Name, VmId};
+use novacron_repository::access::StepServer;
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
 use novacron_transport::{Identity, IdentityStore};
+use replica_tracker::ReplicationTracker;
+use reporter::Reporter;
+use schedules::{ScheduleRunner, VmActions};
+use shutdown::ShutdownDriver;
 use tokio::sync::{mpsc, oneshot, watch};
+use traces::TaskTraces;
 
 use crate::backup::restore::Restorer;
 use crate::backup::runner::BackupRunner;
@@ -63,17 +74,6 @@ use crate::storage::layout::VmFiles;
 use crate::storage::monitor::PoolMonitor;
 use crate::telemetry::collect::{AssignedVms, Collector, SharedUsage};
 use crate::telemetry::sender::SampleSender;
-use calls::HypervisorCalls;
-use drift_check::DriftCheckQueue;
-use executor::Executor;
-use input::LoopInput;
-use journal_writer::JournalWriter;
-use lease::LeaseHolder;
-use replica_tracker::ReplicationTracker;
-use reporter::Reporter;
-use schedules::{ScheduleRunner, VmActions};
-use shutdown::ShutdownDriver;
-use traces::TaskTraces;
 
 /// A fatal error at startup or in the event loop.
 #[derive(Debug, thiserror::Error)]

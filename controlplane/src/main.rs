@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
-use novacron_backup::BackupKey;
-use novacron_backup::key::KeyPurpose;
+use novacron_archive::BackupKey;
+use novacron_archive::key::KeyPurpose;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::node::recover::QuorumRecovery;
 use novacron_controlplane::node::run::MemberError;

@@ -58,7 +58,7 @@ printf '\0\1\0\5\4\0\0\0\1\0\0\0\0\0\0\0\0\4\0\0\0\0\0\0\0' >corpus/hde/copy
 printf '\3\0\0\0\0' >corpus/hde/samples
 
 mkdir -p corpus/descriptor
-cp ../../cli/import/tests/sample.{ovf,vmx} corpus/descriptor
+cp ../../storage/import/tests/sample.{ovf,vmx} corpus/descriptor
 printf 'RW 2048 FLAT "a.vmdk" 0\nRW 2048 SPARSE "b.vmdk"\n' >corpus/descriptor/vmdk
 
 # A backup archive with valid tar headers.

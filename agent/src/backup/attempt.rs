@@ -1,6 +1,5 @@
 //! One attempt at a backup: captures a VM's disks and writes them to a repository. It blocks.
 
-use novacron_daemon::repository::{self, OpenError};
 use novacron_protocol::backup::catalog::{
     BackupDisk, BackupMetadata, BackupMetadataError, DesiredBackup, NVRAM_ATTACHMENT, ROOT_DISK,
     TPM_ATTACHMENT, USER_DATA_ATTACHMENT,
@@ -9,6 +8,7 @@ use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::storage::replica::ReplicaFileRole;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, ObjectId};
+use novacron_repository::access::OpenError;
 use novacron_repository::store::Throttle;
 use novacron_repository::{
     BackupRequest, DiskSource, Manifest, Progress, Repository, RepositoryError,
@@ -80,7 +80,8 @@ impl BackupAttempt {
         progress: &Progress,
     ) -> Result<StoredBackup, AttemptError> {
         let request = &self.request;
-        let repository = repository::open(&self.access, Some(Throttle::clone(&self.throttle)))?;
+        let repository =
+            novacron_repository::access::open(&self.access, Some(Throttle::clone(&self.throttle)))?;
         // An earlier attempt may have succeeded without learning of it.
         if repository.confirm_backup(&request.manifest.to_string())?
             && let Some((manifest, metadata)) = self.load(&repository, request.manifest)?

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_daemon::repository::StepServer;
 use novacron_daemon::upgrade::UpgradeHandler;
 use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::limits::{CONSOLES_PER_HOST_MAX, EXPORTS_PER_HOST_MAX};
@@ -21,6 +20,7 @@ use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, Ho
 use novacron_protocol::wire::fault::NodeFault;
 use novacron_protocol::wire::upgrade::UpgradeComponent;
 use novacron_protocol::{Name, ObjectId, VmId, VolumeId};
+use novacron_repository::access::StepServer;
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc, oneshot};

@@ -17,7 +17,7 @@ use novacron_api::ProblemCode;
 use novacron_api::cluster::ClusterView;
 use novacron_api::identity::ca::RotateCa;
 use novacron_api::member::{MemberRole, MemberView};
-use novacron_backup::ImageInclusion;
+use novacron_archive::ImageInclusion;
 use novacron_protocol::cluster::ClusterCounts;
 use serde_json::json;
 

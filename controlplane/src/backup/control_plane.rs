@@ -9,11 +9,11 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use bytes::Bytes;
-use novacron_backup::{BackupKey, BackupWriter, ImageInclusion};
+use novacron_archive::{BackupKey, BackupWriter, ImageInclusion};
 use novacron_controlplane_core::command::{ClusterCommand, TaskSummary};
-use novacron_daemon::repository::{OpenError, open};
 use novacron_protocol::ByteCount;
 use novacron_protocol::backup::maintenance::CONTROL_PLANE;
+use novacron_repository::access::{OpenError, open};
 use novacron_repository::{BackupRequest, FileSource, Progress};
 use tokio::sync::mpsc;
 

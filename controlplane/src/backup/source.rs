@@ -8,7 +8,7 @@
 use std::io;
 
 use bytes::Bytes;
-use novacron_backup::{ArchiveEntry, BackupManifest, FORMAT, ImageInclusion};
+use novacron_archive::{ArchiveEntry, BackupManifest, FORMAT, ImageInclusion};
 use novacron_controlplane_core::State;
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::encoding::record;

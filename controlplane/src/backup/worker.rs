@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_backup::key::KeyError;
+use novacron_archive::key::KeyError;
 use novacron_controlplane_core::command::{CatalogChange, RepositoryCommand};
 use novacron_controlplane_core::resources::backup::repository::Repository;
 use novacron_controlplane_core::{Command, Envelope, Rejection, State};
-use novacron_daemon::repository::{OpenError, run_step};
 use novacron_protocol::backup::maintenance::{
     MaintenanceStep, StepOutput, StepRequest, StepStatus,
 };
@@ -20,6 +19,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Name, ObjectId};
+use novacron_repository::access::{OpenError, run_step};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 

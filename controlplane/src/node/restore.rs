@@ -10,7 +10,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use novacron_backup::{
+use novacron_archive::{
     Archive, ArchiveEntry, BackupError, BackupKey, BackupManifest, ImageInclusion,
 };
 use novacron_controlplane_core::apply::RestoreParams;
@@ -88,7 +88,7 @@ pub fn restore(
     clock: &Clock,
     runtime: &Runtime,
 ) -> Result<RestoreSummary, RestoreError> {
-    let mut archive = Archive::open(novacron_backup::open(backup, key)?)?;
+    let mut archive = Archive::open(novacron_archive::open(backup, key)?)?;
     let about = archive.about().clone();
     let (first, last) = (about.first_index, about.last_index);
     let index = to.unwrap_or(last);

@@ -8,7 +8,6 @@ use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::scheduler::drain;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_daemon::clock;
-use novacron_daemon::repository::StepServer;
 use novacron_protocol::backup::catalog::BackupReport;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
@@ -22,6 +21,7 @@ use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::wire::telemetry::{TelemetryRequest, TelemetryResponse};
 use novacron_protocol::{HostId, MemberId, Millis, Term, VmId};
+use novacron_repository::access::StepServer;
 use novacron_transport::{
     CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, Session, SessionError,
 };

@@ -3,5 +3,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    let _ = novacron_backup::check(bytes, |_, _| {});
+    let _ = novacron_archive::check(bytes, |_, _| {});
 });

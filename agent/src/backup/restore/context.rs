@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_daemon::repository::OpenError;
 use novacron_protocol::VmId;
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore};
@@ -12,6 +11,7 @@ use novacron_protocol::limits::RESTORE_ERROR_LEN_MAX;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_repository::RepositoryError;
+use novacron_repository::access::OpenError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;

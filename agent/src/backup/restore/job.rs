@@ -110,7 +110,7 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
 
 fn open_backup(job: &JobContext, throttle: &Throttle) -> RestoreResult<(Repository, Manifest)> {
     let access = job.input.lock().access.clone().ok_or(RestoreError::NoAccess)?;
-    let repository = novacron_daemon::repository::open(&access, Some(Arc::clone(throttle)))?;
+    let repository = novacron_repository::access::open(&access, Some(Arc::clone(throttle)))?;
     let manifest = repository.manifest(&job.restore.manifest.to_string())?;
     Ok((repository, manifest))
 }

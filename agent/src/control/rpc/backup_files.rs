@@ -8,10 +8,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_daemon::repository;
 use novacron_guest_files::{FileError, FileOutput};
 use novacron_protocol::backup::files::{BackupFileRequest, FileReply};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
+use novacron_repository::access;
 use novacron_repository::store::Throttle;
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::io::{AsyncRead, ReadBuf};
@@ -76,7 +76,7 @@ fn read(
     throttle: Option<Throttle>,
     output: impl FnMut(FileOutput) -> bool,
 ) -> Result<(), FileError> {
-    let repository = repository::open(&request.repository, throttle).map_err(disk_error)?;
+    let repository = access::open(&request.repository, throttle).map_err(disk_error)?;
     let manifest = repository.manifest(&request.manifest.to_string()).map_err(disk_error)?;
     let disk = repository.disk_reader(&manifest, request.disk.as_str()).map_err(disk_error)?;
     // This path names the running version even after a package upgrade.

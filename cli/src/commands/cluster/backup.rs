@@ -8,11 +8,11 @@ use std::io::{self, BufReader, IsTerminal as _, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use novacron_atomic_file::{AtomicFile, Fsync};
-use novacron_backup::key::KeyPurpose;
-use novacron_backup::{
+use novacron_archive::key::KeyPurpose;
+use novacron_archive::{
     ArchiveEntry, BackupError, BackupKey, BackupManifest, BackupWriter, ImageInclusion, check,
 };
+use novacron_atomic_file::{AtomicFile, Fsync};
 use novacron_protocol::ByteCount;
 use serde_json::json;
 
@@ -118,7 +118,7 @@ pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> CliResult {
     let key = args.key(KeyPurpose::Decrypt)?;
     let mut size = CountingReader { input, bytes: 0 };
     let progress = Progress::start();
-    let checked = novacron_backup::open(BufReader::with_capacity(BUFFER_BYTES, &mut size), &key)
+    let checked = novacron_archive::open(BufReader::with_capacity(BUFFER_BYTES, &mut size), &key)
         .and_then(|archive| check(archive, |manifest, part| advance(&progress, manifest, part)));
     drop(progress);
     let manifest = checked.map_err(|error| verify_error(&args.file, &error))?;
@@ -131,7 +131,7 @@ pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> CliResult {
 fn save(archive: impl Read, path: &Path, key: &BackupKey) -> CliResult<BackupManifest> {
     let (directory, target) = (path.with_file_name("."), path.to_owned());
     let is_target = move |name: &str| target.file_name() == Some(name.as_ref());
-    let cleanup = move || novacron_backup::remove_partial_files(&directory, &is_target);
+    let cleanup = move || novacron_archive::remove_partial_files(&directory, &is_target);
     cleanup();
     let _hint = InterruptHint::with_cleanup("the backup was interrupted", Box::new(cleanup));
     let unwritable = |error| CliError::new(format!("cannot write {}: {error}", path.display()));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use novacron_api::cluster::UpgradeView;
-use novacron_backup::ImageInclusion;
+use novacron_archive::ImageInclusion;
 use novacron_protocol::cluster::upgrade::{
     PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNodeState, UpgradePackage, UpgradePhase, UpgradeRequest,
 };

@@ -198,7 +198,7 @@ fn download(client: &Client, target: &str, path: &str, local: &Path) -> CliResul
     }
     let (directory, destination) = (local.with_file_name("."), local.to_owned());
     let is_destination = move |name: &str| destination.file_name() == Some(name.as_ref());
-    let cleanup = move || novacron_backup::remove_partial_files(&directory, &is_destination);
+    let cleanup = move || novacron_archive::remove_partial_files(&directory, &is_destination);
     let _hint = InterruptHint::with_cleanup("the copy was interrupted", Box::new(cleanup));
     let (pending, mut file) = AtomicFile::create(local).map_err(unwritable)?;
     let mut offset = 0;

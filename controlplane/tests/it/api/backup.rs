@@ -4,7 +4,7 @@ mod repository;
 
 use std::io::Write as _;
 
-use novacron_backup::{BackupKey, BackupWriter, ImageInclusion, check};
+use novacron_archive::{BackupKey, BackupWriter, ImageInclusion, check};
 use novacron_controlplane::clock::Clock;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::node::bootstrap;

@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use novacron_api::{INDEX_HEADER, PREFIX};
-use novacron_backup::{BackupKey, BackupWriter};
+use novacron_archive::{BackupKey, BackupWriter};
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };

@@ -39,7 +39,7 @@ fn ova_boots_with_its_hardware_and_data_disks() -> Result<()> {
         let (fleet, dir) = (lab.fleet(), folder(lab)?);
         fs::write(
             dir.path().join("a.ovf"),
-            include_str!("../../../../cli/import/tests/sample.ovf"),
+            include_str!("../../../../storage/import/tests/sample.ovf"),
         )?;
         let pack = "head -c 1M /dev/urandom >data.raw
             qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw root.vmdk
@@ -114,7 +114,7 @@ mod long {
     #[test]
     fn every_format_and_wrapper_boots() -> Result<()> {
         TWO_HOSTS.run(|lab| {
-            for pack in include_str!("../../../../cli/import/tests/formats.txt").lines() {
+            for pack in include_str!("../../../../storage/import/tests/formats.txt").lines() {
                 let dir = folder(lab)?;
                 sh(&dir, &format!("{pack}; ./novacron image import disk --disk $PWD/in"))?;
                 lab.fleet().create("vm", "disk")?;

@@ -6,12 +6,11 @@ use novacron_api::repository::{
     MaintenanceAccepted, MaintenanceView, RepositoryKeyView, RepositoryView,
 };
 use novacron_api::resource::{ResourceManifest, UpdatePlan};
-use novacron_backup::BackupKey;
+use novacron_archive::BackupKey;
 use novacron_controlplane_core::command::RepositoryCommand;
 use novacron_controlplane_core::resources::backup::repository::{Repository, RepositorySpec};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
-use novacron_daemon::repository::open_store;
 use novacron_protocol::backup::repository::{
     MaintenanceTask, RepositoryLocation, RepositorySecrets, RepositorySettings,
 };
@@ -19,6 +18,7 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::{Name, ObjectId};
 use novacron_repository::RepositoryKey;
+use novacron_repository::access::open_store;
 
 use crate::api::context::Api;
 use crate::api::crud::handlers::{check_unchanged, respond_with_target};

@@ -8,13 +8,13 @@ use novacron_api::vm::VmAccepted;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{BootTestRequest, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
-use novacron_daemon::repository::{self, OpenError};
 use novacron_protocol::backup::catalog::USER_DATA_ATTACHMENT;
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::DISKS_MAX;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{Name, VmId};
+use novacron_repository::access::{self, OpenError};
 
 use crate::api::find;
 use crate::api::http::{ApiError, ApiResult, Json, OptionalJson};
@@ -103,7 +103,7 @@ async fn restore_identity(
     let stored = state.repository(id).ok_or_else(|| find::missing("repository", id))?;
     let access = ctx.api.keyring.repository_access(stored).await?;
     let read = run_blocking(move || -> Result<Option<Vec<u8>>, OpenError> {
-        let repository = repository::open(&access, None)?;
+        let repository = access::open(&access, None)?;
         let manifest = repository.manifest(&manifest.to_string())?;
         let saved = manifest.attachments.iter().find(|it| it.name == USER_DATA_ATTACHMENT);
         Ok(saved.map(|it| repository.attachment(&manifest, &it.name)).transpose()?)

@@ -4,7 +4,7 @@ use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 use novacron_api::ProblemCode;
-use novacron_backup::ImageInclusion;
+use novacron_archive::ImageInclusion;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 

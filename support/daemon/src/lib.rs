@@ -5,7 +5,6 @@ pub mod clock;
 pub mod config;
 pub mod encryption;
 pub mod log;
-pub mod repository;
 pub mod systemd;
 pub mod trace;
 pub mod upgrade;

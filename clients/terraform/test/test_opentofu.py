@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cluster import API, cli, cluster, get, run, step, wait_for
 
-SOURCES = Path("cli/terraform").resolve()
+SOURCES = Path("clients/terraform").resolve()
 PROVIDER = Path(sys.argv[1]).resolve()
 IMPORT_IDS = {
     "novacron_project.shop": "shop",

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use novacron_protocol::ObjectId;
 use novacron_protocol::backup::maintenance::{StepRequest, StepStatus};
-use novacron_repository::store::Throttle;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::step::run_step;
+use crate::store::Throttle;
 
 /// Time that a request waits for its step to end.
 const POLL_TIME: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs the provider where Terraform and OpenTofu look for the current user's local providers.
 #
-#   cli/terraform/install.sh [PROGRAM]     by default, the one that `make terraform-provider` built
+#   clients/terraform/install.sh [PROGRAM]     by default, the one that `make terraform-provider` built
 set -eu
 here=$(dirname "$0")
 program=${1:-$here/../../target/terraform/release/terraform-provider-novacron}

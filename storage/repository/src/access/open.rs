@@ -5,10 +5,9 @@ use std::sync::Arc;
 use novacron_protocol::backup::repository::{
     RepositoryAccess, RepositoryLocation, RepositorySecrets,
 };
-use novacron_repository::store::{
-    DirectoryStore, ObjectStore, S3Config, S3Store, StoreError, Throttle,
-};
-use novacron_repository::{Repository, RepositoryError, RepositoryKey};
+
+use crate::store::{DirectoryStore, ObjectStore, S3Config, S3Store, StoreError, Throttle};
+use crate::{Repository, RepositoryError, RepositoryKey};
 
 /// Failure to open or use a repository.
 #[derive(Debug, thiserror::Error)]

@@ -4,6 +4,7 @@
 //! processes may back up, restore, verify and prune at the same time, without locks. All calls
 //! block. `docs/reference/repository-format.md` specifies the format.
 
+pub mod access;
 mod backup;
 mod error;
 mod format;

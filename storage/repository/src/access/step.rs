@@ -8,10 +8,10 @@ use novacron_protocol::backup::catalog::BackupMetadata;
 use novacron_protocol::backup::maintenance::{MaintenanceStep, StepOutput};
 use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
 use novacron_protocol::{ByteCount, ObjectId};
-use novacron_repository::store::{DirectoryStore, ObjectStore, StoreError, Throttle};
-use novacron_repository::{DEFAULT_GRACE, Progress, Repository, RepositoryError};
 
 use super::open::{OpenError, key_of, open, open_store};
+use crate::store::{DirectoryStore, ObjectStore, StoreError, Throttle};
+use crate::{DEFAULT_GRACE, Progress, Repository, RepositoryError};
 
 const READ_PROBE: &str = "probes/read";
 const WRITE_PROBE: &str = "probes/write";

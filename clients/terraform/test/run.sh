@@ -2,8 +2,8 @@
 # Tests the provider with OpenTofu, or `novacron inventory` with Ansible, against a member and a
 # host. Needs root or sudo, and for OpenTofu micromamba, unless `tofu` is installed.
 #
-#   cli/terraform/test/run.sh opentofu PROVIDER
-#   cli/terraform/test/run.sh ansible
+#   clients/terraform/test/run.sh opentofu PROVIDER
+#   clients/terraform/test/run.sh ansible
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 
@@ -23,4 +23,4 @@ as_root=()
 # The namespaces end every process and remove every interface and mount when the test exits. Their first
 # process is a shell, which reaps the QEMU processes.
 exec "${as_root[@]}" env PATH="$PATH" unshare --net --pid --mount-proc --kill-child \
-    bash -c '"$@"; exit' - python3 -B "cli/terraform/test/test_$1.py" "${@:2}"
+    bash -c '"$@"; exit' - python3 -B "clients/terraform/test/test_$1.py" "${@:2}"
