@@ -7,6 +7,7 @@ pub(crate) mod nbd;
 pub mod qemu_img;
 pub mod rbd;
 pub(crate) mod snapshot_image;
+mod snapshots;
 pub mod tracking;
 pub mod tuning;
 

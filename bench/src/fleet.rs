@@ -15,7 +15,6 @@ use crate::harness::{machine, parse_variable};
 
 pub(crate) mod cluster;
 mod creation;
-pub(crate) mod dashboard;
 pub(crate) mod disk;
 pub(crate) mod failover;
 pub(crate) mod firewall;
@@ -43,7 +42,7 @@ pub(crate) enum FleetCase {
 /// Binaries, scratch directory and report shared by the cluster benchmarks.
 #[derive(Debug)]
 pub(crate) struct ClusterBench {
-    binaries: Binaries,
+    pub(crate) binaries: Binaries,
     workspace: Workspace,
     scale: Scale,
     variables: Vec<(String, String)>,

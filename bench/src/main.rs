@@ -9,6 +9,7 @@ use clap::{Parser, Subcommand};
 
 mod backup;
 mod consensus;
+mod dashboard;
 mod dwcp;
 mod federation;
 mod fleet;
@@ -85,7 +86,7 @@ fn main() -> ExitCode {
         Benchmark::Consensus(arguments) => consensus::run(arguments),
         Benchmark::Scale(arguments) => scale::run(arguments),
         Benchmark::Scheduler(arguments) => scheduler::run(&arguments),
-        Benchmark::Dashboard => fleet::dashboard::run(),
+        Benchmark::Dashboard => dashboard::run(),
         Benchmark::Disk => fleet::disk::run(),
         Benchmark::Dwcp(arguments) => dwcp::run(arguments),
         Benchmark::Site => fleet::site::run(),

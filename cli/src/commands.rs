@@ -2,10 +2,13 @@
 
 mod apply;
 mod backup;
+pub(crate) mod capacity;
 pub(crate) mod cluster;
 pub(crate) mod federation;
 #[cfg(test)]
 pub(crate) mod fixture;
+mod get;
+pub(crate) mod group;
 pub(crate) mod host;
 pub(crate) mod identity;
 pub(crate) mod image;
@@ -52,7 +55,7 @@ enum Command {
     Vm(vm::VmCommand),
     /// Manage instance groups: identical VMs with health checks, updates and autoscaling
     #[command(subcommand)]
-    Group(scheduling::group::GroupCommand),
+    Group(group::GroupCommand),
     /// Back up and restore VMs
     #[command(subcommand)]
     Backup(backup::BackupCommand),
@@ -84,9 +87,9 @@ enum Command {
     #[command(subcommand)]
     Chaos(cluster::chaos::ChaosCommand),
     /// Simulate the failure of a host, rack or site, or the creation of VMs
-    WhatIf(scheduling::capacity::WhatIfArgs),
+    WhatIf(capacity::WhatIfArgs),
     /// Report the resources that projects reserved, and their cost
-    Usage(scheduling::capacity::UsageArgs),
+    Usage(capacity::UsageArgs),
     /// Manage control-plane members
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -181,7 +184,7 @@ enum Command {
         exit_code: bool,
     },
     /// List or show resources of any kind
-    Get(resource::GetArgs),
+    Get(get::GetArgs),
     /// Delete a resource of any kind
     Delete(resource::DeleteArgs),
     /// Print VMs as a dynamic inventory for Ansible
@@ -242,7 +245,7 @@ impl Command {
     fn run(self, invocation: &Invocation) -> CliResult {
         match self {
             Self::Vm(command) => vm::run(invocation, command),
-            Self::Group(command) => scheduling::group::run(invocation, command),
+            Self::Group(command) => group::run(invocation, command),
             Self::Backup(command) => backup::run(invocation, command),
             Self::Repository(command) => backup::repository::run(invocation, command),
             Self::Schedule(command) => backup::schedule::run(invocation, command),
@@ -254,8 +257,8 @@ impl Command {
             Self::Rebalance(command) => scheduling::rebalance::run(invocation, command),
             Self::Ha(command) => cluster::ha::run(invocation, command),
             Self::Chaos(command) => cluster::chaos::run(invocation, command),
-            Self::WhatIf(args) => scheduling::capacity::what_if(invocation, &args),
-            Self::Usage(args) => scheduling::capacity::usage(invocation, &args),
+            Self::WhatIf(args) => capacity::what_if(invocation, &args),
+            Self::Usage(args) => capacity::usage(invocation, &args),
             Self::Member(command) => member::run(invocation, command),
             Self::Cluster(command) => cluster::run(invocation, command),
             Self::Recovery(command) => federation::recovery::run(invocation, command),
@@ -288,7 +291,7 @@ impl Command {
                 let differs = apply::run(invocation, &args, true)?;
                 if differs && exit_code { Err(CliError::silent()) } else { Ok(()) }
             }
-            Self::Get(args) => resource::run_get(invocation, &args),
+            Self::Get(args) => get::run(invocation, &args),
             Self::Delete(args) => resource::run_delete(invocation, &args),
             Self::Inventory(args) => vm::inventory::run(invocation, &args),
             Self::Doctor => cluster::doctor::run(invocation),

@@ -7,16 +7,17 @@
 //! A handler either responds from one snapshot of the state, or proposes one command and responds
 //! from the resulting state. Every error is a problem document (RFC 9457) with a stable code.
 
+pub(crate) mod audit;
 pub mod auth;
 mod context;
 mod crud;
 mod dashboard;
 mod diff;
 mod find;
+pub(crate) mod forward;
 pub mod http;
 mod middleware;
 mod openapi;
-pub(crate) mod random;
 mod request;
 mod routes;
 mod v1;

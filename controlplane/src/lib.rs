@@ -20,6 +20,7 @@ pub mod outbound;
 pub mod peers;
 pub mod pki;
 pub mod raft;
+mod random;
 pub mod rpc;
 pub mod secrets;
 pub mod telemetry;

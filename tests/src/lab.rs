@@ -100,7 +100,7 @@ impl Lab {
         let binaries = Binaries::obtain()?;
         let guest = Guest::obtain(&binaries.guest_cache())?;
         teardown::down(&plan.name).context("remove leftovers of an earlier run")?;
-        interrupt::guard(&plan.name);
+        teardown::guard(&plan.name);
         let dir = teardown::state_dir(&plan.name);
         teardown::make_state_dir(&plan.name)?;
         let network = Network::create(&plan.name, plan.members, subnet).inspect_err(|_| {
@@ -361,7 +361,7 @@ impl Lab {
 
     /// Leaves the test fleet running after this process exits.
     pub fn leave_running(mut self) {
-        interrupt::release(&self.plan.name);
+        teardown::release(&self.plan.name);
         self.is_settled = true;
     }
 
@@ -372,7 +372,7 @@ impl Lab {
     /// If a network namespace or the data directory cannot be removed.
     pub fn take_down(mut self) -> Result<()> {
         self.is_settled = true;
-        interrupt::release(&self.plan.name);
+        teardown::release(&self.plan.name);
         teardown::down(&self.plan.name)
     }
 
@@ -438,7 +438,7 @@ impl Drop for Lab {
         if let Ok(kept) = self.keep_logs() {
             eprintln!("the logs of lab {} are in {}", self.plan.name, kept.display());
         }
-        interrupt::release(&self.plan.name);
+        teardown::release(&self.plan.name);
         if let Err(error) = teardown::down(&self.plan.name) {
             eprintln!("cannot remove lab {}: {error:#}", self.plan.name);
         }

@@ -557,3 +557,7 @@ fn disk(error: io::Error) -> StorageError {
 
 #[cfg(test)]
 mod tests;
+
+const RETAINED: &str = "retained";
+
+const STATE: &str = "state";

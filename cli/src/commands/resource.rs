@@ -8,31 +8,13 @@ use std::collections::BTreeMap;
 use novacron_api::resource::{KindInfo, ResourceVerb};
 use novacron_protocol::Labels;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
-use super::metrics::alert;
-use super::scheduling::policy;
 use crate::client::{Client, ClientError, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::output::table::{Cell, Table};
-use crate::output::{OutputFormat, age, yaml};
 use crate::resolve::{self, AnyResource, ResourceView};
 use crate::sanitize;
 use crate::wait::{self, Detach};
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct GetArgs {
-    /// Resource kind, singular or plural, such as vm or users
-    kind: String,
-    /// Name or ID of a resource to show in full
-    name: Option<String>,
-    /// List only resources with this label (repeatable)
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "name")]
-    label: Vec<String>,
-    #[command(flatten)]
-    scope: ProjectScope,
-}
 
 // Selects the projects that a list covers.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -61,62 +43,6 @@ pub(crate) struct DeleteArgs {
     name: String,
     #[command(flatten)]
     detach: Detach,
-}
-
-pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> CliResult {
-    let client = invocation.client()?;
-    let kinds = kinds(client)?;
-    let kind = find_kind(&kinds, &args.kind, ResourceVerb::List)?;
-    if let Some(name) = &args.name {
-        let mut resource = resolve::find_in::<AnyResource>(client, &kind.name, &kind.plural, name)?;
-        add_kind(&mut resource.value, kind);
-        return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
-    }
-    let query = query(args.label.iter().map(|label| ("label", label.as_str())));
-    let (scope, target) = (args.scope, format!("/{}{query}", kind.plural));
-    if invocation.output.format != OutputFormat::Table {
-        let mut list = client.list::<Value>(&scope.apply_to(&target))?.value;
-        list.as_array_mut().into_iter().flatten().for_each(|it| add_kind(it, kind));
-        return invocation.output.print(&list, String::new());
-    }
-    match kind.plural.as_str() {
-        "alert-rules" => {
-            print_list(invocation, scope, &target, |all| alert::rule_table(invocation, all))
-        }
-        "silences" => {
-            print_list(invocation, scope, &target, |all| alert::silence_table(invocation, all))
-        }
-        "host-groups" => {
-            print_list(invocation, scope, &target, |all| policy::host_group_table(invocation, all))
-        }
-        "scheduling-policies" => {
-            print_list(invocation, scope, &target, |all| policy::policy_table(invocation, all))
-        }
-        "receivers" => {
-            print_list(invocation, scope, &target, |all| alert::receiver_table(invocation, all))
-        }
-        _ => print_list(invocation, scope, &target, |resources: &[AnyResource]| {
-            let mut table = Table::new(&["NAME", "LABELS", ">AGE", "ID"]);
-            for (resource, id) in resolve::with_short_ids(resources, AnyResource::id) {
-                table.row(vec![
-                    Cell::new(&resource.name),
-                    Cell::or_dash(Some(&resource.labels)),
-                    Cell::or_dash(resource.created_at.map(|at| age::since(at, invocation.now))),
-                    Cell::dim(id),
-                ]);
-            }
-            invocation.output.table_or(&table, &format!("no {}", kind.plural))
-        }),
-    }
-}
-
-/// Adds the field that `apply` needs to read `resource` as a manifest.
-fn add_kind(resource: &mut Value, kind: &KindInfo) {
-    if let Some(fields) = resource.as_object_mut()
-        && kind.verbs.contains(&ResourceVerb::Update)
-    {
-        fields.entry("kind").or_insert(kind.name.as_str().into());
-    }
 }
 
 pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> CliResult {
@@ -154,7 +80,7 @@ pub(super) fn list_in<T: ResourceView>(
 }
 
 /// Prints the list at `target`, with one table per project if `scope` covers all of them.
-fn print_list<T: DeserializeOwned>(
+pub(crate) fn print_list<T: DeserializeOwned>(
     invocation: &Invocation,
     scope: ProjectScope,
     target: &str,
@@ -197,12 +123,12 @@ pub(super) fn delete<T: ResourceView>(invocation: &Invocation, reference: &str) 
 
 /// Fetches the resource kinds that the API supports, in dependency order: each kind follows the
 /// kinds that it refers to.
-pub(super) fn kinds(client: &Client) -> Result<Vec<KindInfo>, ClientError> {
+pub(crate) fn kinds(client: &Client) -> Result<Vec<KindInfo>, ClientError> {
     Ok(client.get("/kinds")?.view)
 }
 
 /// Looks up a resource kind by its singular or plural name. Fails unless the kind supports `verb`.
-pub(super) fn find_kind<'a>(
+pub(crate) fn find_kind<'a>(
     kinds: &'a [KindInfo],
     name: &str,
     verb: ResourceVerb,
@@ -227,7 +153,7 @@ pub(super) fn select(
 
 /// Builds a URL query string with its leading `?`. Returns an empty string if there are no
 /// parameters.
-pub(super) fn query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+pub(crate) fn query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let pairs = parameters.into_iter().map(|(key, value)| format!("&{key}={}", encode(value)));
     pairs.collect::<String>().replacen('&', "?", 1)
 }

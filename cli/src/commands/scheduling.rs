@@ -1,9 +1,7 @@
 //! Commands of the scheduler.
 
-pub(crate) mod capacity;
 pub(crate) mod cloud;
 pub(crate) mod forecast;
-pub(crate) mod group;
 pub(crate) mod policy;
 pub(crate) mod rebalance;
 pub(crate) mod rules;

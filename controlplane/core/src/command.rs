@@ -30,10 +30,6 @@ use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, ImageId, Labels, LogIndex, MemberId, Name, OperationId};
 use serde::{Deserialize, Serialize};
 
-use crate::resources::federation::recovery::RecoveryCommand;
-use crate::resources::federation::reservation::ReservationCommand;
-use crate::resources::{AnyManifest, Kind, ResourceId};
-
 pub use self::alert::AlertCommand;
 pub use self::audit::AuditCommand;
 pub use self::backup::{BackupCommand, NewBackup};
@@ -51,8 +47,11 @@ pub use self::schedule::ScheduleCommand;
 pub use self::upgrade::{MemberRelease, UpgradeCommand, UpgradeProgress};
 pub use self::vm::{BootTestRequest, NewClone, NewVm, StartPolicy, VmCommand};
 pub use crate::resources::actor::Actor;
-pub use crate::resources::federation::cluster_move::MoveCommand;
+use crate::resources::federation::recovery::RecoveryCommand;
+use crate::resources::federation::reservation::ReservationCommand;
 pub use crate::resources::vm::action::VmAction;
+use crate::resources::vm::cluster_move::MoveCommand;
+use crate::resources::{AnyManifest, Kind, ResourceId};
 pub use crate::store::Manifest;
 
 /// A change to the replicated state.

@@ -1,13 +1,11 @@
 //! Authentication and authorization of API requests.
 
-pub(crate) mod audit;
 pub(crate) mod authenticate;
 pub(crate) mod authorize;
 pub mod bearer;
 pub(crate) mod caller;
 pub(crate) mod cookies;
 pub(crate) mod counts;
-pub(crate) mod forward;
 mod hash_queue;
 pub(crate) mod jwt;
 pub(crate) mod limits;

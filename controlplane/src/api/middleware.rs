@@ -27,16 +27,16 @@ use super::auth::authenticate::request_key;
 use super::auth::authorize::{RouteAccess, authorize};
 use super::auth::caller::Caller;
 use super::auth::limits::RequestPermit;
-use super::auth::{audit, forward};
 use super::context::{Api, SharedApi};
 use super::http::body;
 use super::http::cache::{CachePolicy, ClientCache};
 use super::http::extract::{BufferedBody, QueryParams, bad_header};
 use super::http::problem::ApiError;
 use super::http::server::ClientConnection;
-use super::random;
+use super::{audit, forward};
 use crate::cluster::Consistency;
 use crate::federation::ForwardedCaller;
+use crate::random;
 
 /// Time to wait for the latest state before a denial based on the local state becomes final.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -25,13 +25,14 @@ use novacron_protocol::{ClusterId, HostId, LogIndex, Name, OperationId};
 use uuid::Uuid;
 
 use super::auth::caller::Caller;
-use super::auth::forward::{self, OutgoingRequest};
 use super::context::SharedApi;
+use super::find;
+use super::forward::{self, OutgoingRequest};
 use super::http::ShutdownSignal;
 use super::http::extract::{QueryParams, if_match};
 use super::http::problem::ApiError;
-use super::{find, random};
 use crate::cluster::{ClusterError, Consistency, StateView};
+use crate::random;
 
 /// Context of an authorized API request. A handler uses it to read and change the cluster state.
 ///

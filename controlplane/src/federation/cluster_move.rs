@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use novacron_controlplane_core::Actor;
 use novacron_controlplane_core::audit::AuditEntry;
-use novacron_controlplane_core::command::MoveCommand;
 use novacron_controlplane_core::controllers::cluster_move::{
     handle_request, handle_response, requests, response,
 };
 use novacron_controlplane_core::resources::ResourceId;
-use novacron_controlplane_core::resources::federation::cluster_move::{MoveEvent, MoveKey};
 use novacron_controlplane_core::resources::federation::peer::PeerCluster;
+use novacron_controlplane_core::resources::vm::cluster_move::{MoveCommand, MoveEvent, MoveKey};
 use novacron_protocol::federation::migration::{MoveOffer, MoveRequest, MoveResponse, MoveStep};
 use novacron_protocol::wire::call::CallRejection;
 use novacron_protocol::wire::federation::{FederationRequest, FederationResponse};

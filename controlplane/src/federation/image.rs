@@ -267,7 +267,7 @@ impl Federation {
             size: boot.size(),
             boot,
             holder: self.cluster.status().member,
-            operation: OperationId::from_uuid(crate::api::random::uuid(self.clock.timestamp())),
+            operation: OperationId::from_uuid(crate::random::uuid(self.clock.timestamp())),
         });
         let project = Some(project.meta.name.clone());
         self.propose(peer.actor(), project.clone(), command).await?;

@@ -4,12 +4,16 @@
 //! network namespaces, processes and files through the kernel and the file system.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, OnceLock};
+use std::{fs, process, thread};
 
 use anyhow::{Context, Result};
+use tokio::signal::unix::{SignalKind, signal};
 
+use super::interrupt::INTERRUPTED;
 use super::namespace::NetNamespace;
 use super::network;
 
@@ -77,3 +81,53 @@ pub fn existing() -> Result<BTreeSet<String>> {
 }
 
 const STATE_ROOT: &str = "/var/tmp/novacron-lab";
+
+static LABS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+static WATCHER: OnceLock<()> = OnceLock::new();
+
+/// Registers the test fleet named `lab`, so that it is torn down on Ctrl-C or SIGTERM.
+pub fn guard(lab: &str) {
+    WATCHER.get_or_init(|| {
+        thread::spawn(watch);
+    });
+    labs().push(lab.to_owned());
+}
+
+/// Unregisters the test fleet named `lab`, so that Ctrl-C or SIGTERM no longer tears it down.
+pub fn release(lab: &str) {
+    labs().retain(|name| name != lab);
+}
+
+fn labs() -> std::sync::MutexGuard<'static, Vec<String>> {
+    LABS.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+fn watch() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime without workers needs only memory and an epoll descriptor");
+    let code = runtime.block_on(async {
+        let listen = |kind| signal(kind).expect("these signals can be handled");
+        let (mut interrupt, mut terminate, mut hangup) = (
+            listen(SignalKind::interrupt()),
+            listen(SignalKind::terminate()),
+            listen(SignalKind::hangup()),
+        );
+        tokio::select! {
+            _ = interrupt.recv() => 130,
+            _ = terminate.recv() => 143,
+            _ = hangup.recv() => 129,
+        }
+    });
+    INTERRUPTED.store(true, Ordering::SeqCst);
+    eprintln!("\ninterrupted: taking the lab down");
+    let labs = labs().clone();
+    for name in labs {
+        if let Err(error) = super::teardown::down(&name) {
+            eprintln!("lab {name}: {error:#}");
+        }
+    }
+    process::exit(code);
+}

@@ -286,8 +286,7 @@ impl VmFiles {
         wanted.extend(vm.disk_move.as_ref().and_then(|it| it.to.as_ref()));
         for pool in self.all_pools_of(vm.id)?.iter().flatten().filter(|it| !wanted.contains(it)) {
             let backend = self.dirs.require(Some(pool))?;
-            let is_disposable =
-                |file: &String| file == super::shared::STATE || file.starts_with("base-");
+            let is_disposable = |file: &String| file == super::STATE || file.starts_with("base-");
             if backend.list(&folder)?.iter().all(is_disposable) {
                 backend.remove_folder(&folder)?;
                 self.mark_state_changed(vm.id)?;

@@ -15,8 +15,7 @@ use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 
-use super::retained::RETAINED;
-use super::{COPYING, FirmwareState, NVRAM, ROOT, TPM, VmFiles, pools_in};
+use super::{COPYING, FirmwareState, NVRAM, RETAINED, ROOT, STATE, TPM, VmFiles, pools_in};
 use crate::disk::rbd::fencing;
 use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, Fsync};
@@ -25,7 +24,6 @@ use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult, path_map}
 use crate::storage::backend::{PoolKey, StorageBackend};
 use crate::storage::images::ImageStore;
 
-pub(super) const STATE: &str = "state";
 /// Local file with the epoch in which the local state was last known to be current.
 const EPOCH: &str = "state-epoch";
 /// Local file that describes the state as of its last copy to the pool.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use novacron_api::ha::{DisarmHa, HaView};
 
 use crate::client::JsonResponse;
-use crate::commands::scheduling::capacity;
+use crate::commands::capacity;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;

@@ -5,10 +5,10 @@ use novacron_protocol::{ClusterId, Digest, LogIndex, TokenId};
 use serde::{Deserialize, Serialize};
 
 use super::Command;
-use crate::resources::federation::cluster_move::MoveCommand;
 use crate::resources::federation::peer::PeerClusterSpec;
 use crate::resources::federation::recovery::RecoveryCommand;
 use crate::resources::federation::reservation::ReservationCommand;
+use crate::resources::vm::cluster_move::MoveCommand;
 use crate::store::Manifest;
 
 /// A change that involves a peer cluster.

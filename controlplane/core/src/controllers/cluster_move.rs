@@ -18,11 +18,9 @@ use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::planted::{InjectedBug, is_injected};
 use novacron_protocol::{ClusterId, HostId};
 
-use crate::resources::federation::cluster_move::{
-    MoveCommand, MoveEnd, MoveEvent, MoveKey, MovePhase,
-};
 use crate::resources::host::{Host, HostKey};
 use crate::resources::vm::Vm;
+use crate::resources::vm::cluster_move::{MoveCommand, MoveEnd, MoveEvent, MoveKey, MovePhase};
 use crate::state::State;
 
 /// Returns the requests that this cluster must send now, at most one per move, with their peers.

@@ -1,6 +1,5 @@
 //! Peer clusters, and the objects that this cluster keeps for work with them.
 
-pub mod cluster_move;
 pub mod peer;
 pub mod recovery;
 pub mod reservation;

@@ -2,6 +2,7 @@
 
 pub mod action;
 pub mod admission;
+pub mod cluster_move;
 pub mod disk_move;
 pub mod migration;
 pub mod preemption;
@@ -33,11 +34,11 @@ use novacron_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use self::cluster_move::ClusterMove;
 use self::disk_move::DiskMoveQueue;
 use self::migration::Migration;
 use self::preemption::Preemption;
 use self::replica::ReplicaSet;
-use crate::resources::federation::cluster_move::ClusterMove;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::scheduling::group::GroupMembership;
 use crate::store::{Manifest, Object, Spec};

@@ -5,9 +5,9 @@ use novacron_protocol::vm::{DiskOrigin, TargetState};
 use strum::IntoEnumIterator as _;
 
 use super::State;
-use crate::resources::federation::cluster_move::MovePhase;
 use crate::resources::operation::OperationKind;
 use crate::resources::vm::admission::{Admission, VmActivity, VmRequest, admit};
+use crate::resources::vm::cluster_move::MovePhase;
 use crate::resources::vm::migration::{MigrationReadiness, Phase};
 use crate::resources::vm::{Vm, VmKey, action};
 

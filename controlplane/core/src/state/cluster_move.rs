@@ -11,9 +11,7 @@ use novacron_protocol::network::NetworkPort;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ClusterId, HostId, OperationId, VmId};
 
-use crate::resources::federation::cluster_move::{
-    ClusterMove, FinishedMove, MoveEnd, MoveKey, MovePhase,
-};
+use crate::resources::vm::cluster_move::{ClusterMove, FinishedMove, MoveEnd, MoveKey, MovePhase};
 use crate::resources::vm::{Vm, VmKey};
 use crate::state::State;
 use crate::store::name_with_id_suffix;

@@ -14,7 +14,7 @@ use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::{Name, ObjectId, UserId};
 use uuid::Uuid;
 
-use crate::api::random;
+use crate::random;
 
 const API_PREFIX: &str = "nc_";
 const REFRESH_PREFIX: &str = "ncr_";

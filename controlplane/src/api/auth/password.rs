@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::hash_queue::HashTicket;
 use crate::api::http::ApiError;
-use crate::api::random;
+use crate::random;
 use crate::secrets::{Keyring, SealPurpose};
 
 /// Length of a TOTP seed, as recommended by RFC 4226 section 4.

@@ -20,9 +20,9 @@ use crate::api::crud::handlers::secret_already_returned;
 use crate::api::crud::{self, ApiKind};
 use crate::api::http::problem::check_fields;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
-use crate::api::random;
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
+use crate::random;
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<TokenSpec>()

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::resources::federation::cluster_move::{MoveEnd, MovePhase};
 use novacron_controlplane_core::resources::federation::reservation::ReservationSpec;
 use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::resources::vm::cluster_move::{MoveEnd, MovePhase};
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{LogIndex, Millis, Timestamp, VmId};
 

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::{FederationCommand, MoveCommand, OperationCommand};
-use novacron_controlplane_core::resources::federation::cluster_move::MovePhase;
+use novacron_controlplane_core::command::{FederationCommand, OperationCommand};
 use novacron_controlplane_core::resources::federation::reservation::ReservationCommand;
+use novacron_controlplane_core::resources::vm::cluster_move::{MoveCommand, MovePhase};
 use novacron_protocol::federation::migration::MigrationOwner;
 use novacron_protocol::{Millis, ObjectId, OperationId};
 

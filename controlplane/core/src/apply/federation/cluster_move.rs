@@ -16,10 +16,10 @@ use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
-use crate::resources::federation::cluster_move::{
+use crate::resources::vm::Vm;
+use crate::resources::vm::cluster_move::{
     MoveCommand, MoveEnd, MoveEvent, MoveKey, MovePhase, MoveReport,
 };
-use crate::resources::vm::Vm;
 use crate::state::State;
 
 impl State {

@@ -4,10 +4,11 @@ use novacron_protocol::identity::audit::{AuditResult, ChainLink, RequestOrigin};
 
 use crate::audit::{AuditEntry, BLOCK_RECORDS};
 use crate::command::{
-    AuditCommand, BackupCommand, Command, Envelope, FederationCommand, HostCommand, MoveCommand,
+    AuditCommand, BackupCommand, Command, Envelope, FederationCommand, HostCommand,
     OperationCommand, ScheduleCommand, VmCommand,
 };
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::resources::vm::cluster_move::MoveCommand;
 use crate::resources::{AnyManifest, ResourceId};
 use crate::state::State;
 use crate::store::default_project;

@@ -9,10 +9,10 @@ use std::panic::catch_unwind;
 use std::time::Duration;
 
 use novacron_agent_core::DesiredRejection;
-use novacron_controlplane_core::command::{MoveCommand, OperationCommand, VmAction, VmCommand};
+use novacron_controlplane_core::command::{OperationCommand, VmAction, VmCommand};
 use novacron_controlplane_core::controllers::cluster_move as protocol;
 use novacron_controlplane_core::controllers::fleet::FleetController;
-use novacron_controlplane_core::resources::federation::cluster_move::MovePhase;
+use novacron_controlplane_core::resources::vm::cluster_move::{MoveCommand, MovePhase};
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::migration::{MoveRequest, MoveResponse, MoveStep};

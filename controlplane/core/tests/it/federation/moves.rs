@@ -2,12 +2,12 @@
 
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{
-    FailoverScope, HostCommand, Manifest, MoveCommand, OperationCommand, PeerCommand, VmAction,
-    VmCommand,
+    FailoverScope, HostCommand, Manifest, OperationCommand, PeerCommand, VmAction, VmCommand,
 };
 use novacron_controlplane_core::controllers::cluster_move as protocol;
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::operation::OperationStatus;
+use novacron_controlplane_core::resources::vm::cluster_move::MoveCommand;
 use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::migration::{
     ClusterMigrationPhase as Phase, MigrationOwner, MoveOffer, MoveResponse, MoveStep,

@@ -5,11 +5,12 @@ mod restore;
 use std::collections::BTreeMap;
 
 use novacron_controlplane_core::command::{
-    FailoverScope, HostCommand, Manifest, MoveCommand, PeerCommand, VmAction, VmCommand,
+    FailoverScope, HostCommand, Manifest, PeerCommand, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{ApplyResult, Outcome};
 use novacron_controlplane_core::resources::federation::recovery::{RecoveryCommand, RecoveryPlan};
 use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::resources::vm::cluster_move::MoveCommand;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::federation::mapping::{MappedPool, VmMappings};
 use novacron_protocol::federation::recovery::{

@@ -299,7 +299,7 @@ samples!(commands: Command {
         protected: true,
     }),
     "move": Command::Federation(FederationCommand::Move(_)) => Command::Federation(FederationCommand::Move(
-        novacron_controlplane_core::command::MoveCommand::Start {
+        novacron_controlplane_core::resources::vm::cluster_move::MoveCommand::Start {
             vm: vm(1),
             cluster: ClusterId::from_uuid(id(10)),
             mappings: crate::federation::moves::mappings(&[("a", "b")], &[("-", "c")]),

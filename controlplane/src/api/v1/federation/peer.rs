@@ -29,10 +29,10 @@ use crate::api::crud::handlers::secret_already_returned;
 use crate::api::crud::{self, ApiKind, Updatable};
 use crate::api::http::problem::FINALIZE_HINT;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
-use crate::api::random;
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
 use crate::api::v1::view;
+use crate::random;
 
 /// `POST /peers` waits this many times for the link to come up, so that its response shows it.
 const LINK_CHECKS_MAX: usize = 20;

@@ -35,13 +35,14 @@ use crate::api::auth::jwt::{self, AccessTokenSigner};
 use crate::api::auth::password;
 use crate::api::context::{Api, SharedApi};
 use crate::api::crud::ApiKind as _;
+use crate::api::find;
 use crate::api::http::extract::OptionalJson;
 use crate::api::http::page::PageRequest;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, QueryParams};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
-use crate::api::{find, random};
 use crate::cluster::Consistency;
+use crate::random;
 use crate::secrets::SealPurpose;
 
 pub(crate) fn auth_group() -> RouteGroup {

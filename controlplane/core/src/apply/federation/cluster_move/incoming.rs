@@ -13,12 +13,10 @@ use crate::command::{NewVm, StartPolicy};
 use crate::constraints::{self, FilterReason, platform};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
-use crate::resources::federation::cluster_move::{
-    ClusterMove, FinishedMove, MoveEnd, MoveKey, MovePhase,
-};
 use crate::resources::host::Host;
 use crate::resources::identity::access::added_host_powers;
 use crate::resources::vm::Vm;
+use crate::resources::vm::cluster_move::{ClusterMove, FinishedMove, MoveEnd, MoveKey, MovePhase};
 use crate::state::State;
 use crate::store::DEFAULT_PROJECT;
 

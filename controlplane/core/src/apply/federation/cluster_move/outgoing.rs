@@ -12,10 +12,10 @@ use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
-use crate::resources::federation::cluster_move::{ClusterMove, FinishedMove, MoveEnd, MovePhase};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::Vm;
 use crate::resources::vm::admission::VmRequest;
+use crate::resources::vm::cluster_move::{ClusterMove, FinishedMove, MoveEnd, MovePhase};
 
 impl Transaction<'_> {
     pub(super) fn start_move(

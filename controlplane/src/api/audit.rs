@@ -8,8 +8,8 @@ use novacron_controlplane_core::audit::AuditEntry;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::audit::{AuditResult, RequestOrigin};
 
-use super::authorize::RouteAccess;
-use super::caller::Caller;
+use super::auth::authorize::RouteAccess;
+use super::auth::caller::Caller;
 use crate::api::context::Api;
 use crate::api::http::ApiError;
 

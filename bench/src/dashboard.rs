@@ -12,9 +12,9 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::ClusterBench;
-use super::cluster::{Cluster, ClusterOptions};
 use crate::consensus::quic::Dialer;
+use crate::fleet::ClusterBench;
+use crate::fleet::cluster::{Cluster, ClusterOptions};
 use crate::harness::{machine, progress};
 use crate::scale::{self, LONG_DISCONNECT_TIMEOUT, VMS_PER_HOST};
 

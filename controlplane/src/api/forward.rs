@@ -27,10 +27,10 @@ use novacron_protocol::wire::federation::{
 use novacron_protocol::{ClusterId, Name};
 use tokio_util::io::{ReaderStream, StreamReader};
 
-use super::authenticate::invalid_token;
-use super::authorize::RouteAccess;
-use super::caller::Caller;
-use super::revocation::{revocable_body, revoked_unless};
+use super::auth::authenticate::invalid_token;
+use super::auth::authorize::RouteAccess;
+use super::auth::caller::Caller;
+use super::auth::revocation::{revocable_body, revoked_unless};
 use crate::api::context::Api;
 use crate::api::find;
 use crate::api::http::extract::bad_param;
