@@ -7,16 +7,12 @@ pub(crate) mod edit;
 pub(crate) mod endpoints;
 pub(crate) mod named;
 
-use std::env;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{env, fs, io};
 
-use novacron_protocol::{DialAddress, Name, Timestamp};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use novacron_client::{BearerToken, Endpoint, trusted_roots};
+use novacron_protocol::{Name, Timestamp};
 use serde::Deserialize;
-use ureq::http::Uri;
 use ureq::tls::Certificate;
 
 use crate::clock;
@@ -41,14 +37,6 @@ pub(crate) struct Context {
     /// The endpoints in the file, regardless of `--endpoint`.
     listed: Vec<Endpoint>,
 }
-
-/// The base URL of one member's API: `https://host:port`, without a trailing slash.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Endpoint(String);
-
-/// An API token or a login's access token. Redacted in `Debug` output.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct BearerToken(String);
 
 /// On-disk form of [`Context`]. Unknown keys are ignored for forward compatibility.
 #[derive(Deserialize)]
@@ -123,18 +111,6 @@ impl Context {
     }
 }
 
-/// Parses a CA bundle, or loads the system's CAs. Returns `None` for an empty or invalid bundle.
-pub(crate) fn trusted_roots(pem: Option<&str>) -> Option<Vec<Certificate<'static>>> {
-    let roots = match pem {
-        Some(pem) => {
-            let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-            roots.ok().filter(|roots| !roots.is_empty())?
-        }
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    Some(roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
-}
-
 /// Returns the path of the context named `default`.
 pub(crate) fn default_path() -> Option<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
@@ -162,56 +138,6 @@ fn missing(path: &Path) -> CliError {
         "copy the admin.toml written by `novacron-controlplane init` to that path, run \
          `novacron context add`, or select a file with --config or NOVACRON_CONFIG",
     )
-}
-
-impl Endpoint {
-    pub(crate) fn of(addr: &DialAddress) -> Self {
-        Self(format!("https://{addr}"))
-    }
-}
-
-impl std::str::FromStr for Endpoint {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let refuse = |why: &str| format!("the endpoint `{text}` {why}");
-        let uri: Uri = text.parse().map_err(|_| refuse("is not a URL"))?;
-        if uri.scheme_str() != Some("https") {
-            return Err(refuse("does not begin with https://"));
-        }
-        if uri.host().is_none_or(str::is_empty) || !matches!(uri.path(), "" | "/") {
-            return Err(refuse("is not of the form https://host:port"));
-        }
-        if uri.query().is_some() || text.contains('@') {
-            return Err(refuse("must contain only a host and a port"));
-        }
-        Ok(Self(text.trim_end_matches('/').to_owned()))
-    }
-}
-
-impl std::fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl BearerToken {
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let text = text.trim();
-        let plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
-        plain.then(|| Self(text.to_owned()))
-    }
-
-    /// The value of the `Authorization` header.
-    pub(crate) fn header(&self) -> String {
-        format!("Bearer {}", self.0)
-    }
-}
-
-impl std::fmt::Debug for BearerToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("BearerToken(..)")
-    }
 }
 
 #[cfg(test)]

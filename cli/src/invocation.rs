@@ -4,16 +4,16 @@ use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use novacron_client::{ApiRequest, Client, Endpoint};
 use novacron_protocol::federation::peer::AUTO_CLUSTER;
 use novacron_protocol::{Name, Timestamp};
 
-use crate::client::{ApiRequest, Client};
-use crate::clock;
 use crate::context::edit::ContextEditor;
 use crate::context::named::NamedContexts;
-use crate::context::{self, Context, Endpoint};
+use crate::context::{self, Context};
 use crate::error::{CliError, CliResult};
 use crate::output::{Output, OutputFormat};
+use crate::{client, clock};
 
 /// Path of the agent's admin socket in packaged installations.
 pub(crate) const AGENT_SOCKET: &str = "/var/lib/novacron/agent/local.sock";
@@ -177,8 +177,8 @@ impl Invocation {
             return Ok(());
         }
         // Try the bundle first: the endpoints may present a certificate from the operator's own CA.
-        context.roots = context::trusted_roots(Some(pem)).unwrap_or_default();
-        Client::new(&context)
+        context.roots = novacron_client::trusted_roots(Some(pem)).unwrap_or_default();
+        client::connect(&context)
             .public::<serde_json::Value>(&ApiRequest::get("/auth/methods"))
             .map_err(|error| {
                 CliError::new(format!("cannot verify the API with the new CA: {error}"))
@@ -199,6 +199,6 @@ impl Invocation {
     /// Creates a separate client, for commands that need their own retry timeout.
     pub(crate) fn new_client(&self) -> CliResult<Client> {
         let peer = self.cluster().filter(|_| !self.chooses_cluster()).cloned();
-        Ok(Client::new(&self.context()?).with_stale_reads(self.options.stale).with_peer(peer))
+        Ok(client::connect(&self.context()?).with_stale_reads(self.options.stale).with_peer(peer))
     }
 }

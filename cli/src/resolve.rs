@@ -1,11 +1,11 @@
 //! Resolves a name, ID or unique ID prefix to a resource of any kind.
 
 use novacron_api::ProblemCode;
+use novacron_client::{Client, JsonResponse, encode};
 use novacron_protocol::{Labels, Name};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::{Client, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 
 /// API response type of a resource kind that has its own CLI subcommand, such as `novacron vm`.
@@ -168,7 +168,7 @@ mod tests {
                 None => FakeResponse::problem(&Problem::new(ProblemCode::NotFound, "not found")),
             }
         });
-        let client = Client::new(&authority.context(&[&member.endpoint]));
+        let client = crate::client::connect(&authority.context(&[&member.endpoint]));
         Ok(find_in::<AnyResource>(&client, "pool", "pools", reference)?.view.id())
     }
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use novacron_api::operation::{OperationStatus, OperationView};
+use novacron_client::{ApiRequest, Client, JsonResponse, RawResponse};
 use serde_json::Value;
 
-use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;

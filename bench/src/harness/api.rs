@@ -1,34 +1,35 @@
-//! Minimal admin API client for the benchmarks.
+//! The API calls of the benchmarks.
 
 use std::io::{BufRead as _, BufReader, Read};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result};
 use novacron_api::Page;
 use novacron_api::cluster::ClusterView;
 use novacron_api::event::EventView;
-use novacron_api::host::{CordonHost, HostView};
+use novacron_api::host::CordonHost;
 use novacron_api::image::ImageView;
 use novacron_api::member::{LeadershipTransferred, MemberRole, MemberView, TransferLeadership};
 use novacron_api::token::{CreateToken, TokenCreated};
 use novacron_api::vm::{CreateVm, StartChoice, VmAccepted};
+use novacron_client::{ApiRequest, BearerToken, Client, trusted_roots};
 use novacron_protocol::metrics::QueryResult;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{ByteCount, ImageId, Labels, MemberId, Millis, OperationId, VcpuCount};
 use serde::Deserialize;
 
-use crate::harness::http::Http;
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Admin API client that addresses members by index.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
-    http: Http,
-    /// Base URL of each member's API, in the form `https://address:port/api/v1`.
-    members: Vec<String>,
+    /// One client per member, without retries.
+    members: Arc<[Client]>,
 }
 
 /// API credentials, read from the CLI configuration file that `novacron-controlplane init` writes.
@@ -57,35 +58,41 @@ impl Api {
     pub(crate) fn new(context: &Path, addresses: impl Iterator<Item = String>) -> Result<Self> {
         let text = fs::read_to_string(context).with_context(|| context.display().to_string())?;
         let context: ContextFile = toml::from_str(&text).context("read the admin's context")?;
-        let http = Http::trusting(&context.ca_pem, &context.token)?;
-        let members = addresses.map(|address| format!("https://{address}/api/v1")).collect();
-        Ok(Self { http, members })
+        let roots = trusted_roots(Some(&context.ca_pem)).context("parse the CA")?;
+        let token = BearerToken::parse(&context.token).context("parse the token")?;
+        let connect = |address| {
+            let endpoint = format!("https://{address}").parse().map_err(anyhow::Error::msg)?;
+            let client = Client::new(vec![endpoint], roots.clone(), token.clone());
+            Ok(client.with_retry_timeout(Duration::ZERO))
+        };
+        let members = addresses.map(connect).collect::<Result<_>>()?;
+        Ok(Self { members })
     }
 
     /// Reads the cluster status from the local state of member `at`.
     pub(crate) fn cluster(&self, at: usize) -> Result<ClusterView> {
-        self.http.get(&format!("{}/cluster?consistency=stale", self.members[at]))
+        Ok(self.members[at].get("/cluster?consistency=stale")?.view)
     }
 
     /// Sends a GET for `target`, such as `/vms`, to the first member.
     pub(crate) fn get<T: serde::de::DeserializeOwned>(&self, target: &str) -> Result<T> {
-        self.http.get(&format!("{}{target}", self.members[0]))
+        Ok(self.members[0].get(target)?.view)
     }
 
     /// Like [`Self::get`], for a POST.
     pub(crate) fn post(&self, target: &str, body: &serde_json::Value) -> Result<serde_json::Value> {
-        self.http.post(&format!("{}{target}", self.members[0]), body)
+        Ok(self.members[0].post(target, body)?.view)
     }
 
     /// Counts the voting members.
     pub(crate) fn voters(&self) -> Result<usize> {
-        let page: Page<MemberView> = self.http.get(&format!("{}/members", self.members[0]))?;
+        let page: Page<MemberView> = self.get("/members")?;
         Ok(page.items.iter().filter(|member| member.role == MemberRole::Voter).count())
     }
 
     /// Returns the members' ids in the order in which they joined.
     pub(crate) fn member_ids(&self) -> Result<Vec<MemberId>> {
-        let page: Page<MemberView> = self.http.get(&format!("{}/members", self.members[0]))?;
+        let page: Page<MemberView> = self.get("/members")?;
         let mut ids: Vec<MemberId> = page.items.iter().map(|member| member.meta.id).collect();
         ids.sort_unstable();
         Ok(ids)
@@ -93,16 +100,17 @@ impl Api {
 
     /// Queries the metrics history with URL-encoded `parameters`.
     pub(crate) fn query_metrics(&self, parameters: &str) -> Result<QueryResult> {
-        self.http.get(&format!("{}/metrics/query?{parameters}", self.members[0]))
+        self.get(&format!("/metrics/query?{parameters}"))
     }
 
     /// Compresses all recent samples of member `at` into blocks.
     pub(crate) fn compact_metrics(&self, at: usize) -> Result<()> {
-        self.http.trigger(&format!("{}/metrics/compact", self.members[at]))
+        let request = ApiRequest::post_empty("/metrics/compact").extend_timeout(COMPACTION_TIMEOUT);
+        Ok(self.members[at].execute(&request).map(drop)?)
     }
 
     pub(crate) fn image(&self, name: &str) -> Result<ImageId> {
-        let page: Page<ImageView> = self.http.get(&format!("{}/images", self.members[0]))?;
+        let page: Page<ImageView> = self.get("/images")?;
         let found = page.items.iter().find(|image| image.meta.name.as_str() == name);
         Ok(found.with_context(|| format!("no image {name}"))?.meta.id)
     }
@@ -110,8 +118,7 @@ impl Api {
     pub(crate) fn token(&self, role: JoinRole, uses: u32) -> Result<String> {
         let request =
             CreateToken { role, ttl_ms: Millis(3_600_000), uses, host: None, replaces: None };
-        let url = format!("{}/tokens", self.members[0]);
-        Ok(self.http.post::<TokenCreated>(&url, &request)?.text)
+        Ok(self.members[0].post::<TokenCreated>("/tokens", &request)?.view.text)
     }
 
     /// Creates and starts a small VM through member `at`. Returns the operation ID.
@@ -122,27 +129,26 @@ impl Api {
             start: StartChoice::Start,
             labels: Labels::default(),
         };
-        let url = format!("{}/vms", self.members[at]);
-        Ok(self.http.post::<VmAccepted>(&url, &request)?.operation.meta.id)
+        Ok(self.members[at].post::<VmAccepted>("/vms", &request)?.view.operation.meta.id)
     }
 
     /// Sends a small Raft write through control-plane member `at`, and waits for the response. The
     /// write cordons `host` if `number` is even, and uncordons it otherwise.
     pub(crate) fn write(&self, at: usize, host: &str, number: u64) -> Result<()> {
-        let url = format!("{}/hosts/{host}", self.members[at]);
-        let response: Result<HostView> = match number.is_multiple_of(2) {
+        let request = match number.is_multiple_of(2) {
             true => {
                 let cordon = CordonHost { reason: format!("write {number}") };
-                self.http.post(&format!("{url}/cordon"), &cordon)
+                ApiRequest::post_json(&format!("/hosts/{host}/cordon"), &cordon)
             }
-            false => self.http.post_empty(&format!("{url}/uncordon")),
+            false => ApiRequest::post_empty(&format!("/hosts/{host}/uncordon")),
         };
-        response.map(drop)
+        Ok(self.members[at].execute(&request).map(drop)?)
     }
 
     /// Streams operation completions from member `at` until that member stops.
     pub(crate) fn follow_operations(&self, at: usize) -> Result<Receiver<OperationEnd>> {
-        let stream = self.http.open_events(&format!("{}/events", self.members[at]))?;
+        let stream =
+            self.members[at].open(&ApiRequest::get("/events").accept("text/event-stream"))?.reader;
         let (ended_tx, ended_rx) = channel();
         thread::spawn(move || {
             for ended in operations_ended(stream) {
@@ -156,8 +162,7 @@ impl Api {
 
     /// Transfers leadership to another member.
     pub(crate) fn transfer_leadership(&self, at: usize) -> Result<LeadershipTransferred> {
-        let url = format!("{}/cluster/leadership", self.members[at]);
-        self.http.post(&url, &TransferLeadership::default())
+        Ok(self.members[at].post("/cluster/leadership", &TransferLeadership::default())?.view)
     }
 
     pub(crate) fn count(&self) -> usize {

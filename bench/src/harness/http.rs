@@ -1,6 +1,5 @@
-//! JSON over HTTP client, used for both NovaCron and the baseline systems.
+//! JSON over HTTP client, for the baseline systems and for the load that is compared with theirs.
 
-use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,29 +40,6 @@ impl Http {
     pub(crate) fn post<T: DeserializeOwned>(&self, url: &str, body: &impl Serialize) -> Result<T> {
         let request = self.agent.post(url);
         read(url, self.authorized(request).send_json(body))
-    }
-
-    pub(crate) fn post_empty<T: DeserializeOwned>(&self, url: &str) -> Result<T> {
-        let request = self.agent.post(url);
-        read(url, self.authorized(request).send_empty())
-    }
-
-    /// Sends a POST that has no request or response body, without a timeout.
-    pub(crate) fn trigger(&self, url: &str) -> Result<()> {
-        let request = self.agent.post(url).config().timeout_global(None).build();
-        let status = self.authorized(request).send_empty()?.status();
-        anyhow::ensure!(status.is_success(), "{url}: {status}");
-        Ok(())
-    }
-
-    /// Opens a server-sent event stream, without a timeout.
-    pub(crate) fn open_events(&self, url: &str) -> Result<impl Read + Send + use<>> {
-        let request = self.agent.get(url).config().timeout_global(None).build();
-        let request = self.authorized(request).header("accept", "text/event-stream");
-        let response = request.call().with_context(|| format!("open {url}"))?;
-        let status = response.status();
-        anyhow::ensure!(status.is_success(), "{url}: {status}");
-        Ok(response.into_body().into_reader())
     }
 
     fn authorized<B>(&self, request: ureq::RequestBuilder<B>) -> ureq::RequestBuilder<B> {

@@ -1,60 +1,56 @@
-//! Authenticates requests, and refreshes the access token of a login.
+//! Reads the token of a context, and refreshes the access token of a login.
 
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
-use novacron_api::ProblemCode;
 use novacron_api::identity::login::{RefreshRequest, TokenPair};
+use novacron_client::{ApiRequest, BearerToken, Client, ClientError, Credentials};
 use uuid::Uuid;
 
-use super::{ApiRequest, Client, ClientError};
+use crate::context::Context;
 use crate::context::edit::ContextEditor;
-use crate::context::{BearerToken, Context};
 use crate::error::CliError;
 
-impl Client {
-    /// Calls `send` with the `Authorization` header. If a member refuses a login's access token, as
-    /// it does after a signing key rotation, refreshes the token and calls `send` once more.
-    pub(super) fn authenticated<T>(
-        &self,
-        send: impl Fn(&str) -> Result<T, ClientError>,
-    ) -> Result<T, ClientError> {
-        let token = self.token(None)?;
-        match send(&token.header()) {
-            Err(error) if error.is(ProblemCode::Unauthenticated) => {
-                let renewed = self.token(Some(&token))?;
-                if renewed == token { Err(error) } else { send(&renewed.header()) }
-            }
-            result => result,
-        }
-    }
+/// The token of a context file, which changes when a login is refreshed.
+#[derive(Debug)]
+pub(super) struct ContextCredentials(Mutex<Context>);
 
+impl ContextCredentials {
+    pub(super) fn new(context: Context) -> Self {
+        Self(Mutex::new(context))
+    }
+}
+
+impl Credentials for ContextCredentials {
     /// Returns the token to send, after refreshing it if it is about to expire or was `refused`.
-    fn token(&self, refused: Option<&BearerToken>) -> Result<BearerToken, ClientError> {
-        let mut context = self.context.lock().unwrap_or_else(PoisonError::into_inner);
+    fn token(
+        &self,
+        client: &Client,
+        refused: Option<&BearerToken>,
+    ) -> Result<BearerToken, ClientError> {
+        let mut context = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if context.needs_refresh(refused) {
             let mut file = ContextEditor::open(&context.path)?;
             // Another process may have refreshed the token already.
             context.reload_credentials()?;
             if context.needs_refresh(refused) {
-                self.refresh(&mut file)?;
+                refresh(client, &mut file)?;
                 context.reload_credentials()?;
             }
         }
         context.token.clone().ok_or_else(|| not_logged_in(&context).into())
     }
+}
 
-    fn refresh(&self, file: &mut ContextEditor) -> Result<(), ClientError> {
-        // Save the idempotency key first. If the response is lost, the next command then retries
-        // this request, instead of appearing to reuse the refresh token.
-        let key = file.get("refresh_key").map_or_else(|| Uuid::new_v4().to_string(), str::to_owned);
-        file.set("refresh_key", key.as_str());
-        file.save()?;
-        let body = RefreshRequest { refresh_token: file.get("refresh_token").map(str::to_owned) };
-        let mut request = ApiRequest::post_json("/auth/refresh", &body);
-        request.idempotency_key = Some(key);
-        file.set_login(&self.public::<TokenPair>(&request)?.view)?;
-        Ok(file.save()?)
-    }
+fn refresh(client: &Client, file: &mut ContextEditor) -> Result<(), ClientError> {
+    // Save the idempotency key first. If the response is lost, the next command then retries
+    // this request, instead of appearing to reuse the refresh token.
+    let key = file.get("refresh_key").map_or_else(|| Uuid::new_v4().to_string(), str::to_owned);
+    file.set("refresh_key", key.as_str());
+    file.save()?;
+    let body = RefreshRequest { refresh_token: file.get("refresh_token").map(str::to_owned) };
+    let request = ApiRequest::post_json("/auth/refresh", &body).with_key(&key);
+    file.set_login(&client.public::<TokenPair>(&request)?.view)?;
+    Ok(file.save()?)
 }
 
 fn not_logged_in(context: &Context) -> CliError {
@@ -67,7 +63,7 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use novacron_api::Problem;
+    use novacron_api::{Problem, ProblemCode};
     use serde_json::{Value, json};
 
     use super::*;
@@ -106,7 +102,7 @@ mod tests {
         fn client(&self) -> Client {
             let context =
                 Context::load(Path::new(&self.path), std::slice::from_ref(&self.member.endpoint));
-            Client::new(&context.unwrap()).with_retry_timeout(Duration::ZERO)
+            crate::client::connect(&context.unwrap()).with_retry_timeout(Duration::ZERO)
         }
 
         fn refreshes(&self) -> Vec<RecordedRequest> {

@@ -9,11 +9,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use novacron_client::Endpoint;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
-use crate::context::{Context, Endpoint};
+use crate::context::Context;
 
 /// A test CA that issues certificates for fake members.
 pub(crate) struct FakeAuthority {

@@ -2,18 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use novacron_api::{Problem, ProblemCode};
+use novacron_client::events::{EventCursor, follow};
+use novacron_client::{ApiRequest, ClientError, Endpoint, JsonResponse};
 use novacron_protocol::LogIndex;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::events::{EventCursor, follow};
 use super::fake::{FakeAuthority, FakeMember, FakeResponse};
 use super::*;
 use crate::error::CliError;
 
 fn client(authority: &FakeAuthority, endpoints: &[&Endpoint]) -> Client {
-    Client::new(&authority.context(endpoints)).with_retry_timeout(Duration::from_secs(10))
+    connect(&authority.context(endpoints)).with_retry_timeout(Duration::from_secs(10))
 }
 
 fn busy() -> FakeResponse {
@@ -124,13 +126,27 @@ fn not_connected_fails_over_to_another_member() {
 }
 
 #[test]
+fn unattended_client_sends_a_file_again_after_a_proxy_error() {
+    let (authority, file) = (FakeAuthority::new(), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(file.path(), "disk").unwrap();
+    let member = authority.member(|number, _| match number {
+        0 => FakeResponse::json(502, &json!("bad gateway")),
+        _ => FakeResponse::json(200, &json!({})),
+    });
+    let client = client(&authority, &[&member.endpoint]).always_retrying();
+    client.execute(&ApiRequest::post_empty("/image-imports/upload").file(file.path())).unwrap();
+    let bodies = Vec::from_iter(member.requests().into_iter().map(|request| request.body));
+    assert_eq!(bodies, [b"disk"; 2]);
+}
+
+#[test]
 fn unreachable_cluster_fails_immediately_and_names_each_endpoint() {
     let authority = FakeAuthority::new();
     let endpoints = [FakeAuthority::closed_endpoint(), FakeAuthority::closed_endpoint()];
-    let client = client(&authority, &[&endpoints[0], &endpoints[1]]);
+    let client = client(&authority, &[&endpoints[0], &endpoints[1]])
+        .with_notices(|notice| panic!("the request was retried: {notice}"));
 
     let text = client.get::<Value>("/cluster").unwrap_err().to_string();
-    assert!(!client.outage_reported.load(Ordering::Relaxed), "the request was retried");
     for endpoint in &endpoints {
         assert!(text.contains(&format!("{endpoint}: connection refused")), "{text}");
     }
@@ -142,7 +158,7 @@ fn a_member_of_another_cluster_is_not_trusted_with_the_token() {
     let client = client(&FakeAuthority::new(), &[&stranger.endpoint]);
     let failure = CliError::from(client.get::<Value>("/cluster").unwrap_err());
     let text = failure.render(str::to_owned).unwrap();
-    assert!(text.contains("not from this context's cluster CA"), "{text}");
+    assert!(text.contains("not from the cluster's CA"), "{text}");
     assert!(text.contains("hint: this context file may belong to another"), "{text}");
     assert!(stranger.requests().is_empty());
 }
@@ -217,7 +233,6 @@ fn event_stream_fails_over_without_gaps_or_duplicates() {
         )
     });
     let client = client(&authority, &[&first.endpoint, &second.endpoint]);
-    client.preferred.store(0, Ordering::Relaxed);
     let seen = {
         // The test client knows two servers. It must switch to `second` when the event stream from
         // `first` breaks.
@@ -226,7 +241,7 @@ fn event_stream_fails_over_without_gaps_or_duplicates() {
         let seen = Mutex::new(Vec::new());
         let outcome = follow(turn, "", EventCursor::after(LogIndex(10)), |_, event| {
             if calls.lock().unwrap().len() == 1 {
-                turn.preferred.store(1, Ordering::Relaxed);
+                turn.prefer(&second.endpoint);
             }
             seen.lock().unwrap().push((event.index.0, event.ordinal));
             if event.index == LogIndex(13) { Err(CliError::silent()) } else { Ok(()) }

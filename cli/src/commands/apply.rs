@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use novacron_api::ProblemCode;
 use novacron_api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
+use novacron_client::{ApiRequest, Client, RawResponse};
 use novacron_protocol::group::GROUP_LABEL;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::{Labels, Name};
@@ -18,7 +19,6 @@ use serde_json::{Value, json};
 
 use super::resource::{self, parse_label};
 use super::vm;
-use crate::client::{ApiRequest, Client, RawResponse};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::manifest::{self, Manifest};

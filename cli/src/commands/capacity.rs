@@ -6,10 +6,10 @@ use clap::{ArgGroup, Args};
 use novacron_api::scheduling::capacity::{WHAT_IF_VMS_MAX, WhatIfReport};
 use novacron_api::scheduling::cost::UsageReport;
 use novacron_api::vm::VmView;
+use novacron_client::{JsonResponse, encode};
 use novacron_protocol::capacity::{AdditionImpact, AffectedVm, FailoverCapacity, FailureImpact};
 use serde_json::{Value, json};
 
-use crate::client::{JsonResponse, encode};
 use crate::commands::vm::spec_file::{SpecFile, complete_spec};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

@@ -18,11 +18,11 @@ use novacron_api::cluster::ClusterView;
 use novacron_api::identity::ca::RotateCa;
 use novacron_api::member::{MemberRole, MemberView};
 use novacron_archive::ImageInclusion;
+use novacron_client::{Client, ClientError, Endpoint, JsonResponse};
 use novacron_protocol::cluster::ClusterCounts;
 use serde_json::json;
 
-use crate::client::{Client, ClientError, JsonResponse};
-use crate::context::{self, Endpoint};
+use crate::context;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Tone};

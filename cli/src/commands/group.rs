@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use novacron_api::ProblemCode;
 use novacron_api::group::{InstanceGroupView, InstanceList};
+use novacron_client::{ApiRequest, Client, JsonResponse};
 use novacron_protocol::group::{AutoscalePolicy, InstanceHealth, ScalingMetric};
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Value, json};
 
-use crate::client::{ApiRequest, Client, JsonResponse};
 use crate::commands::{resource, vm};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

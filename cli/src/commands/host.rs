@@ -4,12 +4,12 @@ mod drain;
 
 use clap::Subcommand;
 use novacron_api::host::{ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView};
+use novacron_client::JsonResponse;
 use novacron_protocol::Name;
 use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
 
 use super::scheduling::{cloud, rules};
 use super::{metrics, resource};
-use crate::client::JsonResponse;
 use crate::commands::federation::view as federated;
 use crate::commands::federation::view::ClusterScope;
 use crate::error::CliResult;

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use novacron_api::ProblemCode;
 use novacron_api::member::{LeadershipTransferred, MemberRole, MemberView, TransferLeadership};
+use novacron_client::{Client, ClientError, JsonResponse};
 
 use super::resource;
-use crate::client::{Client, ClientError, JsonResponse};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};

@@ -2,9 +2,9 @@
 
 use clap::Subcommand;
 use novacron_api::operation::{OperationStatus, OperationView};
+use novacron_client::JsonResponse;
 
 use super::resource;
-use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use novacron_api::resource::{KindInfo, ResourceVerb};
+use novacron_client::{Client, ClientError, JsonResponse, encode};
 use novacron_protocol::Labels;
 use serde::de::DeserializeOwned;
 
-use crate::client::{Client, ClientError, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve::{self, AnyResource, ResourceView};

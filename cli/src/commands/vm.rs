@@ -29,6 +29,7 @@ use novacron_api::host::AdoptDomain;
 use novacron_api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_api::operation::OperationView;
 use novacron_api::vm::{CloneVm, PlacementExplanation, StartChoice, VmAccepted, VmDryRun, VmView};
+use novacron_client::{JsonResponse, encode};
 use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::vm::{GuestIdentity, VmStatus};
 use novacron_protocol::wire::local::{LocalRequest, StopChoice, StopVm};
@@ -40,7 +41,6 @@ pub(super) use view::change_table;
 use super::metrics;
 use super::resource::{self, parse_label};
 use super::scheduling::cloud;
-use crate::client::{JsonResponse, encode};
 use crate::commands::federation::migrate::{self, MappingArgs};
 use crate::commands::storage::disk_move::DestinationPool;
 use crate::error::{CliError, CliResult};
@@ -586,7 +586,7 @@ fn change(
     invocation: &Invocation,
     vm: &str,
     detach: Detach,
-    send: impl FnOnce(&str) -> crate::client::JsonResult<VmAccepted>,
+    send: impl FnOnce(&str) -> novacron_client::JsonResult<VmAccepted>,
 ) -> CliResult {
     let vm = resolve::find::<VmView>(invocation.client()?, vm)?;
     let accepted = send(&format!("/vms/{}", vm.view.meta.id))?;

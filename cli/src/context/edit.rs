@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 
 use novacron_api::identity::login::TokenPair;
 use novacron_atomic_file::{AtomicFile, Fsync};
+use novacron_client::BearerToken;
 use toml_edit::{DocumentMut, Value};
 
-use super::{BearerToken, unreadable, unwritable};
+use super::{unreadable, unwritable};
 use crate::clock;
 use crate::error::{CliError, CliResult};
 

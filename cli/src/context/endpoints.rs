@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use novacron_client::Endpoint;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{Endpoint, edit, unreadable, unwritable};
+use super::{edit, unreadable, unwritable};
 use crate::error::{CliError, CliResult};
 
 /// The context file's `endpoints` array with its byte range, so that the array can be replaced

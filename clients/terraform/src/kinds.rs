@@ -4,17 +4,18 @@ pub mod collection;
 mod group;
 pub mod image;
 mod plain;
+mod redaction;
 pub mod user_data;
 mod vm;
 mod volume;
 
 use anyhow::Result;
+use collection::Collection;
+use novacron_client::Method;
 use serde_json::Value;
-use ureq::http::Method;
 
 use crate::field::{Field, Shape, labels, optional, output, required};
 use crate::wire::text;
-use collection::Collection;
 
 pub const ALL: [&Kind; 7] = [
     &plain::PROJECT,
@@ -26,6 +27,7 @@ pub const ALL: [&Kind; 7] = [
     &plain::SCHEDULE,
 ];
 
+const DISK_SIZE: Shape = Shape::Size(512);
 pub const ID: Field = output("id", Shape::Text).note("Id of the object.");
 const NAME: Field = required("name", Shape::Text).note("Name of the object.");
 const LABELS: Field = labels("labels").note("Labels, for selectors.");

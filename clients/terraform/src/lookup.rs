@@ -7,10 +7,10 @@ use tf_provider::schema::Schema;
 use tf_provider::value::ValueEmpty;
 use tf_provider::{DataSource, Diagnostics};
 
+use crate::client::SharedCluster;
 use crate::field::{self, Field, Shape, optional, required};
 use crate::kinds::collection::Collection;
 use crate::kinds::{self, ID};
-use crate::provider::SharedClient;
 use crate::wire::{self, WireValue, text};
 
 pub const FIELDS: &[Field] = &[
@@ -19,7 +19,7 @@ pub const FIELDS: &[Field] = &[
     ID,
 ];
 
-pub struct ImageLookup(pub SharedClient);
+pub struct ImageLookup(pub SharedCluster);
 
 impl ImageLookup {
     fn find(&self, mut config: Value) -> Result<Value> {

@@ -1,19 +1,19 @@
 //! The provider's configuration, and its resource types.
 
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{env, fs};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use async_trait::async_trait;
+use novacron_client::{BearerToken, Client, trusted_roots};
 use serde::Deserialize;
 use serde_json::Value;
 use tf_provider::schema::Schema;
 use tf_provider::value::ValueEmpty;
 use tf_provider::{Diagnostics, DynamicDataSource, DynamicResource, Provider};
 
-use crate::client::Client;
+use crate::client::{Cluster, SharedCluster};
 use crate::field::{self, Field, Shape, optional};
 use crate::lookup::ImageLookup;
 use crate::resource::ApiResource;
@@ -37,21 +37,9 @@ pub const SETTINGS: &[Field] = &[
     ),
 ];
 
-/// The client, which exists once Terraform has configured the provider.
-#[derive(Clone, Default)]
-pub struct SharedClient(Arc<OnceLock<Client>>);
-
-impl SharedClient {
-    /// # Errors
-    /// If the provider's configuration has values that are known only after apply.
-    pub fn get(&self) -> Result<&Client> {
-        self.0.get().context("the provider's configuration is not known yet")
-    }
-}
-
 #[derive(Default)]
 pub struct NovaCron {
-    client: SharedClient,
+    client: SharedCluster,
 }
 
 /// The settings of the provider block. A context file has the same keys.
@@ -65,7 +53,7 @@ struct Settings {
     timeout: Option<String>,
 }
 
-fn connect(config: Value) -> Result<Client> {
+fn connect(config: Value) -> Result<Cluster> {
     let block: Settings = serde_json::from_value(config)?;
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     // The CLI's selected context is not a default: after a switch, every resource would seem to be
@@ -82,13 +70,22 @@ fn connect(config: Value) -> Result<Client> {
     let token = block.token.or_else(|| variable("NOVACRON_TOKEN")).or(file.token);
     let project = block.project.or_else(|| variable("NOVACRON_PROJECT")).or(file.project);
     let timeout_ms = units::parse_duration_ms(block.timeout.as_deref().unwrap_or("30m"));
-    Client::new(
-        block.endpoints.or(file.endpoints).unwrap_or_default(),
-        block.ca_pem.or(file.ca_pem).as_deref(),
-        token.context("set `token`, NOVACRON_TOKEN, `config_file` or NOVACRON_CONFIG")?,
-        project.unwrap_or_else(|| "default".to_owned()),
-        Duration::from_millis(timeout_ms.context("`timeout` must be a duration such as `30m`")?),
-    )
+    let endpoints = block.endpoints.or(file.endpoints).unwrap_or_default();
+    ensure!(!endpoints.is_empty(), "set `endpoints`, `config_file` or NOVACRON_CONFIG");
+    let endpoints: Result<_, String> = endpoints.iter().map(|url| url.parse()).collect();
+    let roots = trusted_roots(block.ca_pem.or(file.ca_pem).as_deref());
+    let token = token.context("set `token`, NOVACRON_TOKEN, `config_file` or NOVACRON_CONFIG")?;
+    let client = Client::new(
+        endpoints.map_err(anyhow::Error::msg)?,
+        roots.context("`ca_pem` is not a PEM certificate")?,
+        BearerToken::parse(&token).context("the token is empty or has invalid characters")?,
+    );
+    let timeout_ms = timeout_ms.context("`timeout` must be a duration such as `30m`")?;
+    Ok(Cluster {
+        client: client.always_retrying(),
+        project: project.unwrap_or_else(|| "default".to_owned()),
+        timeout: Duration::from_millis(timeout_ms),
+    })
 }
 
 #[async_trait]

@@ -10,16 +10,15 @@ use tf_provider::schema::Schema;
 use tf_provider::value::ValueEmpty;
 use tf_provider::{AttributePath, Diagnostics, Resource};
 
-use crate::client::Problem;
+use crate::client::{Refusal, SharedCluster, attribute_steps};
 use crate::field;
 use crate::kinds::collection::Collection;
 use crate::kinds::{Kind, user_data};
-use crate::provider::SharedClient;
 use crate::wire::{self, UNKNOWN, WireValue, text};
 
 pub struct ApiResource {
     kind: &'static Kind,
-    client: SharedClient,
+    client: SharedCluster,
     /// The states of the existing objects that this run has seen, by [`qualified_name`].
     ///
     /// For `-replace` or a tainted object, Terraform asks the provider to plan only a creation.
@@ -39,7 +38,7 @@ fn respond(state: Option<Value>) -> NewState {
 }
 
 impl ApiResource {
-    pub fn new(kind: &'static Kind, client: SharedClient) -> Self {
+    pub fn new(kind: &'static Kind, client: SharedCluster) -> Self {
         Self { kind, client, existing: Mutex::default() }
     }
 
@@ -67,8 +66,8 @@ impl ApiResource {
     }
 
     fn report(&self, diagnostics: &mut Diagnostics, verb: &str, of: &Value, error: &anyhow::Error) {
-        let field = error.downcast_ref::<Problem>().and_then(|problem| problem.errors.first());
-        let path = field.map(|field| attribute_path(field.steps())).unwrap_or_default();
+        let field = error.downcast_ref().and_then(|Refusal(problem)| problem.errors.first());
+        let path = field.map(|field| attribute_path(attribute_steps(field))).unwrap_or_default();
         let summary = format!("Cannot {verb} {}", self.subject(of));
         diagnostics.error(summary, format!("{error:#}"), path);
     }

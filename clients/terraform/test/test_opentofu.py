@@ -246,7 +246,7 @@ def safety():
     edit('"30 25 * * *"', '"30 2 * * *"')
     refused("Cannot read project shop", "plan", env=os.environ | {"NOVACRON_TOKEN": "wrong"})
     edit("ca_pem", "# ca_pem", "provider.tf")
-    refused("invalid peer certificate", "plan")
+    refused("not from the cluster's CA", "plan")
     edit("# ca_pem", "ca_pem", "provider.tf")
     tofu("plan", "-detailed-exitcode")
 

@@ -3,10 +3,10 @@
 use novacron_api::backup::{BackupView, CoverageView, CreateBackup};
 use novacron_api::operation::OperationView;
 use novacron_api::vm::VmView;
+use novacron_client::{ApiRequest, JsonResponse, RawResponse};
 use novacron_protocol::backup::catalog::{BackupState, CoverageStatus};
 use novacron_protocol::{Name, UtcTime};
 
-use crate::client::{ApiRequest, JsonResponse, RawResponse};
 use crate::clock;
 use crate::commands::resource::{self, ProjectScope};
 use crate::error::{CliError, CliResult};

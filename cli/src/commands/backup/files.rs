@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use novacron_api::backup::BackupView;
 use novacron_atomic_file::{AtomicFile, Fsync};
+use novacron_client::{ApiRequest, encode};
 use novacron_protocol::backup::files::{FILE_QUERY_TIMEOUT, FileKind, FileListing};
 use novacron_protocol::{ByteCount, Timestamp, UtcTime};
 use serde_json::json;
 
-use crate::client::{ApiRequest, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};

@@ -5,10 +5,10 @@ mod settings;
 mod view;
 
 use novacron_api::repository::{MaintenanceAccepted, RepositoryKeyView, RepositoryView};
+use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::backup::repository::MaintenanceTask;
 
-use crate::client::ApiRequest;
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;

@@ -2,10 +2,10 @@
 
 use novacron_api::backup::{BackupView, RestoreBackup, RestoreDestination};
 use novacron_api::vm::VmAccepted;
+use novacron_client::JsonResponse;
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::{Millis, Name};
 
-use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::wait::{self, Detach};

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use novacron_api::schedule::{NextRuns, RunList, RunView, ScheduleView};
+use novacron_client::{ApiRequest, Client, JsonResponse, encode};
 use novacron_protocol::limits::SCHEDULE_RUNS_RETAINED;
 use novacron_protocol::schedule::{RunState, RunTotals};
 use novacron_protocol::{Labels, Millis, Name};
 use serde_json::{Value, json};
 
-use crate::client::{ApiRequest, Client, JsonResponse, encode};
 use crate::commands::resource;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;

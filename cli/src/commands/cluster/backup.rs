@@ -13,10 +13,10 @@ use novacron_archive::{
     ArchiveEntry, BackupError, BackupKey, BackupManifest, BackupWriter, ImageInclusion, check,
 };
 use novacron_atomic_file::{AtomicFile, Fsync};
+use novacron_client::ApiRequest;
 use novacron_protocol::ByteCount;
 use serde_json::json;
 
-use crate::client::ApiRequest;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;

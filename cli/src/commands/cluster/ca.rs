@@ -4,9 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use novacron_api::identity::ca::{CaView, RotateCa};
+use novacron_client::JsonResponse;
 use novacron_protocol::identity::pki::CaPhase;
 
-use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use novacron_api::cluster::DrillView;
+use novacron_client::Client;
 use novacron_protocol::cluster::drill::{DrillFault, DrillOutcome, DrillResult, StartDrill};
 use novacron_protocol::{Millis, Name, ObjectId};
 use serde_json::json;
@@ -19,7 +20,6 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use self::file::{DrillFile, Probe};
 use self::runner::{DrillEnvironment, DrillReport};
-use crate::client::Client;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table, Tone};

@@ -17,13 +17,13 @@ use novacron_api::identity::login::WhoAmI;
 use novacron_api::image::ImageView;
 use novacron_api::member::MemberView;
 use novacron_api::vm::VmView;
+use novacron_client::{ApiRequest, Client, ClientError, Endpoint};
 use novacron_protocol::Timestamp;
 
-use crate::client::{ApiRequest, Client, ClientError};
-use crate::clock;
-use crate::context::{Context, Endpoint};
+use crate::context::Context;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
+use crate::{client, clock};
 
 pub(crate) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
  the\nleader, members, hosts and their versions, VMs, networks, images, schedules and backups.\nExits with status 1 if a check fails.";
@@ -57,7 +57,7 @@ pub(super) fn findings(invocation: &Invocation) -> serde_json::Value {
 
 fn examine(invocation: &Invocation, report: &mut DoctorReport) {
     let Some(context) = examine_context(invocation, report) else { return };
-    let client = Client::new(&context).with_retry_timeout(RETRY_TIMEOUT);
+    let client = client::connect(&context).with_retry_timeout(RETRY_TIMEOUT);
     let mut seen = Vec::new();
     let mut is_reached = false;
     for endpoint in &context.endpoints {
@@ -174,7 +174,7 @@ fn examine_endpoint(
         }
         Err(ClientError::Unreachable { faults }) => {
             for fault in faults {
-                let hint = Some(fault.reason.hint());
+                let hint = Some(client::connection_hint(&fault.reason));
                 report.push(Finding::fail("endpoint", fault.to_string(), hint));
             }
             ProbeResult::Unreachable

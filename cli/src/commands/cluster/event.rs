@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use novacron_api::event::{EventPage, EventView};
+use novacron_client::events::{EventCursor, follow};
+use novacron_client::{Client, JsonResponse, RETRY_TIMEOUT};
 use novacron_protocol::LogIndex;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use serde_json::Value;
 
-use crate::client::events::{EventCursor, follow};
-use crate::client::{Client, JsonResponse, RETRY_TIMEOUT};
 use crate::commands::resource::ProjectScope;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

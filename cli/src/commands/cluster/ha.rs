@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use novacron_api::ha::{DisarmHa, HaView};
+use novacron_client::JsonResponse;
 
-use crate::client::JsonResponse;
 use crate::commands::capacity;
 use crate::error::CliResult;
 use crate::invocation::Invocation;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use novacron_api::cluster::UpgradeView;
 use novacron_archive::ImageInclusion;
+use novacron_client::JsonResponse;
 use novacron_protocol::cluster::upgrade::{
     PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNodeState, UpgradePackage, UpgradePhase, UpgradeRequest,
 };
@@ -14,7 +15,6 @@ use novacron_protocol::wire::upgrade::{PackageInfo, RELEASE_KEYS_DIR};
 use novacron_protocol::{ImageId, Labels, Millis, Name};
 
 use super::backup::{self, BackupArgs};
-use crate::client::JsonResponse;
 use crate::commands::image::{self, SourceFile, SourceRole, StoredImage};
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;

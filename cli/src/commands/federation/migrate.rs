@@ -6,12 +6,12 @@ use std::str::FromStr;
 use clap::{Args, ValueEnum};
 use novacron_api::migration::ResolveMigration;
 use novacron_api::vm::VmView;
+use novacron_client::ApiRequest;
 use novacron_protocol::LocalName;
 use novacron_protocol::federation::mapping::{MappedPool, VmMappings};
 use novacron_protocol::federation::migration::MigrationOwner;
 use serde_json::json;
 
-use crate::client::ApiRequest;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::resolve;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use clap::Subcommand;
 use novacron_api::federation::peer::{AddPeer, CreatePeerToken, PeerView};
 use novacron_api::resource::ResourceManifest;
+use novacron_client::ApiRequest;
 use novacron_protocol::federation::peer::{DEFAULT_PEER_ROLE, PeerGrant};
 use novacron_protocol::{Millis, Name};
 use serde::Deserialize;
 
-use crate::client::ApiRequest;
 use crate::commands::identity::token::ttl;
 use crate::commands::resource;
 use crate::error::CliResult;

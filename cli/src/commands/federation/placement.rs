@@ -1,9 +1,9 @@
 //! `novacron vm create --cluster auto`: lets the control plane choose the cluster of a new VM.
 
 use novacron_api::federation::placement::GlobalPlacement;
+use novacron_client::JsonResponse;
 use serde_json::Value;
 
-use crate::client::JsonResponse;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output;

@@ -7,13 +7,13 @@ use clap::{Args, Subcommand};
 use novacron_api::federation::recovery::{
     RecoveryFailover, RecoveryPlanView, RecoveryRole, RecoveryTest,
 };
+use novacron_client::{ApiRequest, Client, JsonResponse};
 use novacron_protocol::federation::recovery::{RecoveryPlanSpec, RecoveryState, RecoveryStep};
 use novacron_protocol::vm::VmStatus;
 use novacron_protocol::{Millis, Name};
 use serde_json::json;
 
 use super::migrate::MappingArgs;
-use crate::client::{ApiRequest, Client, JsonResponse};
 use crate::commands::resource;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;

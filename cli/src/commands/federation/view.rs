@@ -4,10 +4,10 @@ use novacron_api::Page;
 use novacron_api::federation::view::{
     FederatedAlert, FederatedCluster, FederatedHost, FederatedVm, ViewSource,
 };
+use novacron_client::JsonResponse;
 use novacron_protocol::Millis;
 use novacron_protocol::host::Connectivity;
 
-use crate::client::JsonResponse;
 use crate::commands::resource::ProjectScope;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

@@ -3,10 +3,10 @@
 use clap::Args;
 use novacron_api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
 use novacron_api::host::HostView;
+use novacron_client::{Client, JsonResponse};
 use novacron_protocol::Name;
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
-use crate::client::{Client, JsonResponse};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::OutputFormat;

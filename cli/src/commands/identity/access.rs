@@ -7,11 +7,11 @@ use novacron_api::identity::access::{
     AccessDecision, BindingInput, BindingSubject, BindingView, RoleInput,
 };
 use novacron_api::resource::{ResourceManifest, ResourceMeta};
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::{Name, ObjectId};
 use serde::Deserialize;
 
-use crate::client::{ApiRequest, JsonResponse};
 use crate::commands::resource;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

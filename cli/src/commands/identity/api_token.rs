@@ -2,12 +2,12 @@
 
 use clap::Subcommand;
 use novacron_api::identity::api_token::{ApiTokenCreated, ApiTokenView, CreateApiToken};
+use novacron_client::encode;
 use novacron_protocol::identity::access::TokenScope;
 use novacron_protocol::{Millis, Name};
 use serde_json::json;
 
 use super::user::UserFilter;
-use crate::client::encode;
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use novacron_api::identity::audit::{AuditPage, AuditVerification};
+use novacron_client::{ApiRequest, Client, JsonResponse, encode};
 use novacron_protocol::identity::audit::{AuditRecord, ChainLink};
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use novacron_protocol::{Digest, Millis, RequestId, Timestamp, UtcTime};
 use serde_json::json;
 
-use crate::client::{ApiRequest, Client, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};

@@ -2,13 +2,13 @@
 
 use clap::Subcommand;
 use novacron_api::identity::login::{ConfirmTotp, LoginView, SetPassword, TotpEnrolment, WhoAmI};
+use novacron_client::{ApiRequest, Client, JsonResult};
 use novacron_protocol::limits::PASSWORD_LEN_MIN;
 use novacron_protocol::{Name, ObjectId};
 use serde_json::{Value, json};
 
 use super::access;
 use super::user::UserFilter;
-use crate::client::{ApiRequest, Client, JsonResult};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table};

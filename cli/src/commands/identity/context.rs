@@ -4,13 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use novacron_client::Endpoint;
 use novacron_protocol::Name;
 use serde_json::{Value, json};
 use toml_edit::{Array, DocumentMut, value};
 
 use crate::context::edit::ContextEditor;
 use crate::context::named::NamedContexts;
-use crate::context::{self, Context, Endpoint};
+use crate::context::{self, Context};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output;
@@ -164,7 +165,7 @@ fn list(invocation: &Invocation, contexts: &NamedContexts) -> CliResult {
 
 fn read_ca(path: &Path) -> CliResult<String> {
     let pem = read(path)?;
-    if context::trusted_roots(Some(&pem)).is_none() {
+    if novacron_client::trusted_roots(Some(&pem)).is_none() {
         let cause = format!("cannot add the context: {} is not a PEM certificate", path.display());
         return Err(CliError::new(cause));
     }

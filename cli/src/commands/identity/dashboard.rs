@@ -2,9 +2,9 @@
 
 use clap::Args;
 use novacron_api::identity::login::LoginCode;
+use novacron_client::Endpoint;
 use serde_json::json;
 
-use crate::context::Endpoint;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output;

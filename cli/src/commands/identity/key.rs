@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use novacron_api::identity::secret::KeyringView;
+use novacron_client::JsonResponse;
 
-use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;

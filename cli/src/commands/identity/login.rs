@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use novacron_api::ProblemCode;
 use novacron_api::identity::login::{PasswordLogin, TokenPair, WhoAmI};
 use novacron_api::identity::oidc::{DeviceLogin, DeviceLoginStatus, DevicePoll, LoginMethods};
+use novacron_client::{ApiRequest, BearerToken, Client};
 use novacron_protocol::Name;
 use serde_json::json;
 
-use crate::client::{ApiRequest, Client};
 use crate::context::edit::ContextEditor;
-use crate::context::{self, BearerToken, Context};
+use crate::context::{self, Context};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::{output, prompt};
+use crate::{client, output, prompt};
 
 /// Added to the polling interval when the provider asks for it (RFC 8628 section 3.5).
 const SLOW_DOWN: Duration = Duration::from_secs(5);
@@ -55,7 +55,7 @@ pub(crate) fn login(invocation: &Invocation, args: LoginArgs) -> CliResult {
     } else {
         // Do not hold the file's lock while waiting for the user.
         let device = ContextEditor::open(&path)?.get("device").map(str::to_owned);
-        let tokens = obtain_tokens(&Client::new(&context), args.user, device)?;
+        let tokens = obtain_tokens(&client::connect(&context), args.user, device)?;
         end_replaced_login(&context);
         let mut file = ContextEditor::open(&path)?;
         file.set_login(&tokens)?;
@@ -91,7 +91,7 @@ fn end_login(client: &Client) -> CliResult {
 /// Ends the context's login, if any, which would otherwise stay valid after the next `logout`.
 fn end_replaced_login(context: &Context) {
     if context.refresh_at.is_some()
-        && let Err(error) = end_login(&Client::new(context))
+        && let Err(error) = end_login(&client::connect(context))
     {
         output::warn([format!("cannot end the previous login: {error}")]);
     }
@@ -104,7 +104,7 @@ fn save_api_token(context: &Context) -> CliResult {
     let mut candidate = context.clone();
     candidate.token = Some(BearerToken::parse(&text).ok_or_else(invalid)?);
     candidate.refresh_at = None;
-    Client::new(&candidate).get::<WhoAmI>("/auth/whoami")?;
+    client::connect(&candidate).get::<WhoAmI>("/auth/whoami")?;
     end_replaced_login(context);
     let mut file = ContextEditor::open(&context.path)?;
     file.clear_credentials();

@@ -6,10 +6,10 @@ use std::str::FromStr;
 use clap::{Args, Subcommand};
 use novacron_api::identity::project::ProjectView;
 use novacron_api::resource::ResourceManifest;
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::{ByteCount, Name};
 
-use crate::client::{ApiRequest, JsonResponse};
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;

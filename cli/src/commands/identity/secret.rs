@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use novacron_api::identity::secret::{SecretValue, SecretView};
+use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::limits::SECRET_BYTES_MAX;
 use serde_json::json;
 
-use crate::client::ApiRequest;
 use crate::commands::resource;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

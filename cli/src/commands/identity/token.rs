@@ -5,11 +5,11 @@ use novacron_api::host::HostView;
 use novacron_api::token::{
     CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
 };
+use novacron_client::JsonResponse;
 use novacron_protocol::Millis;
 use novacron_protocol::types::unit::DurationError;
 use novacron_protocol::wire::join_token::JoinRole;
 
-use crate::client::JsonResponse;
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;

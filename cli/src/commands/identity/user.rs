@@ -3,10 +3,10 @@
 use clap::{Subcommand, ValueEnum};
 use novacron_api::resource::ResourceManifest;
 use novacron_api::user::{CreateUser, UserCreated, UserKind, UserRole, UserSpec, UserView};
+use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use serde_json::Value;
 
-use crate::client::ApiRequest;
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use novacron_api::image::{ImageReplicated, ImageView, ReplicateImage};
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::Name;
 
-use crate::client::{ApiRequest, JsonResponse};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::progress::Progress;

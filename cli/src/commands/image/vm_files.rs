@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use novacron_api::image::ImageView;
 use novacron_api::vm::VmView;
+use novacron_client::{ApiRequest, Client};
 use novacron_import::{Workspace, export};
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::export::{EXPORT_COPY_TIMEOUT, ExportFile};
 use novacron_protocol::storage::image::FileRole;
 use novacron_qcow2::InspectError;
 
-use crate::client::{ApiRequest, Client};
 use crate::error::{CliError, CliResult};
 use crate::output::progress::Progress;
 use crate::resolve;

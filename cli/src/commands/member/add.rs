@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use novacron_api::member::{MemberRole, MemberView};
 use novacron_api::token::{CreateToken, TokenCreated};
+use novacron_client::{Client, JsonResponse};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{MemberId, Millis};
 use serde_json::json;
 
 use super::advice;
-use crate::client::{Client, JsonResponse};
 use crate::commands::identity::token::ttl;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;

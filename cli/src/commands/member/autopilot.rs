@@ -1,10 +1,10 @@
 //! `novacron member autopilot`: configures automatic removal of dead members.
 
 use novacron_api::member::{AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
+use novacron_client::JsonResponse;
 use novacron_protocol::Millis;
 use novacron_protocol::types::unit::DurationError;
 
-use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;

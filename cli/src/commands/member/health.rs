@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use novacron_api::cluster::ClusterView;
 use novacron_api::member::{MemberRole, MemberView};
+use novacron_client::{Client, Endpoint};
 use novacron_protocol::LogIndex;
 use serde_json::{Value, json};
 
 use super::advice;
-use crate::client::Client;
-use crate::context::Endpoint;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};

@@ -6,13 +6,13 @@ use clap::Subcommand;
 use novacron_api::alert::{
     AlertList, AlertRuleView, ReceiverTestResult, ReceiverView, SilenceView,
 };
+use novacron_client::ApiRequest;
 use novacron_protocol::metrics::alert::{AlertSeverity, AlertView, ReceiverTarget, SilenceSpec};
 use novacron_protocol::metrics::query::LabelMatcher;
 use novacron_protocol::{Millis, Name, UtcTime};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::client::ApiRequest;
 use crate::commands::federation::view as federated;
 use crate::commands::federation::view::ClusterScope;
 use crate::error::{CliError, CliResult};

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use novacron_api::metrics::MetricNames;
+use novacron_client::{Client, JsonResponse};
 use novacron_protocol::metrics::{
     Aggregation, LabelMatcher, QueryResult, ResultSeries, SeriesQuery, WindowFunction,
 };
 use novacron_protocol::{Millis, UtcTime};
 
-use crate::client::{self, Client, JsonResponse};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output;
@@ -104,7 +104,7 @@ impl<'a> HistoryReader<'a> {
         parameters.extend(self.all_projects.then(|| ("all_projects", "true".to_owned())));
         let pairs: Vec<String> = parameters
             .iter()
-            .map(|(name, value)| format!("{name}={}", client::encode(value)))
+            .map(|(name, value)| format!("{name}={}", novacron_client::encode(value)))
             .collect();
         let response =
             self.client.get::<QueryResult>(&format!("/metrics/query?{}", pairs.join("&")))?;

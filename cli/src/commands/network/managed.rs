@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use novacron_api::network::{NetworkView, ProjectNetwork, VmPorts};
 use novacron_api::resource::ResourceManifest;
+use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::network::{
     AddressReservation, ForwardProtocol, NetworkLink, NetworkSpec, PortForward,
@@ -14,7 +15,6 @@ use serde_json::json;
 
 use super::settings::{NetworkList, NetworkSettings, check_reservations, subnet_of};
 use super::view;
-use crate::client::ApiRequest;
 use crate::commands::resource;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

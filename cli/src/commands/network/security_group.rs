@@ -2,11 +2,11 @@
 
 use clap::Subcommand;
 use novacron_api::network::SecurityGroupView;
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::network::security::{SecurityGroupSpec, SecurityRule};
 use novacron_protocol::{Labels, Name};
 use serde_json::json;
 
-use crate::client::{ApiRequest, JsonResponse};
 use crate::commands::resource::{self, ProjectScope};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

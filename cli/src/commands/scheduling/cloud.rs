@@ -5,13 +5,13 @@ use novacron_api::host::HostView;
 use novacron_api::image::ImageView;
 use novacron_api::scheduling::cost::{CostComparison, SetCredentials};
 use novacron_api::vm::VmView;
+use novacron_client::{Client, JsonResponse};
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::scheduling::cloud::{CloudOffer, CostOption, SecretRef};
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::{ByteCount, Name};
 
 use super::rules::joined;
-use crate::client::{Client, JsonResponse};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};

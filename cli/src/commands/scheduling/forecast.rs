@@ -7,10 +7,10 @@ use novacron_api::scheduling::forecast::{
     CapacityForecast, DemandForecast, HostForecastView, RightSizingReport, VmForecastView,
 };
 use novacron_api::vm::VmView;
+use novacron_client::encode;
 use novacron_protocol::ByteCount;
 use novacron_protocol::scheduling::forecast::{ClusterResource, ResourceTrend, SizeAdvice};
 
-use crate::client::encode;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::sparkline::sparkline;

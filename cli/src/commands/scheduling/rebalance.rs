@@ -5,12 +5,12 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use novacron_api::scheduling::rebalance::{ApplyRebalance, RebalancerView};
+use novacron_client::JsonResponse;
 use novacron_protocol::scheduling::rebalance::{
     DailyWindow, PlannedMove, RebalanceGoal, RebalanceMode, RebalancePlan, RebalancerSettings,
 };
 use novacron_protocol::{Bitrate, ByteCount, Millis};
 
-use crate::client::JsonResponse;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table};

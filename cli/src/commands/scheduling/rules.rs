@@ -7,6 +7,7 @@ use clap::Args;
 use novacron_api::ProblemCode;
 use novacron_api::host::HostView;
 use novacron_api::resource::ResourceManifest;
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::rules::{
     AffinityRule, FailureDomain, PlacementRules, SpreadRule, Taint, Toleration,
@@ -14,7 +15,6 @@ use novacron_protocol::scheduling::rules::{
 use novacron_protocol::{Labels, Name};
 use serde_json::{Map, Value, json};
 
-use crate::client::{ApiRequest, JsonResponse};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use novacron_api::vm::{VmAccepted, VmView};
 use novacron_api::volume::{MoveVolume, VolumeView};
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::Name;
 use novacron_protocol::storage::disk_move::MoveDisks;
 
-use crate::client::{ApiRequest, JsonResponse};
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::{resolve, wait};

@@ -6,12 +6,12 @@ use std::{fs, thread};
 
 use novacron_api::pool::StoragePoolView;
 use novacron_api::resource::ResourceManifest;
+use novacron_client::ApiRequest;
 use novacron_protocol::storage::pool::{
     CephKey, DiskCache, PoolBackend, PoolHealth, PoolSettings, PoolState,
 };
 use novacron_protocol::{Labels, LocalName, Name};
 
-use crate::client::ApiRequest;
 use crate::commands::resource::{self, parse_label};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

@@ -2,11 +2,11 @@
 
 use novacron_api::operation::OperationStatus;
 use novacron_api::vm::{VmAccepted, VmView};
+use novacron_client::JsonResult;
 use novacron_protocol::Name;
 use serde_json::json;
 
 use super::{change, summary};
-use crate::client::JsonResult;
 use crate::commands::resource::{self, parse_label};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

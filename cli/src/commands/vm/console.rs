@@ -9,6 +9,8 @@ use std::os::fd::AsFd;
 use std::{process, thread};
 
 use novacron_api::vm::VmView;
+use novacron_client::socket::{ConsoleSocket, SocketMessage};
+use novacron_client::{ApiRequest, Client};
 use novacron_protocol::ByteCount;
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
 use novacron_protocol::wire::local::LocalRequest;
@@ -17,8 +19,6 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use signal_hook::consts::{SIGHUP, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::client::socket::{ConsoleSocket, SocketMessage};
-use crate::client::{ApiRequest, Client};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::{output, resolve, sanitize};

@@ -3,12 +3,12 @@
 use clap::Subcommand;
 use novacron_api::vm::VmView;
 use novacron_api::volume::VolumeView;
+use novacron_client::JsonResponse;
 use novacron_protocol::vm::{DiskBus, IoLimits};
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 
 use super::edit;
-use crate::client::JsonResponse;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};

@@ -11,6 +11,7 @@ use clap::Args;
 use novacron_api::ProblemCode;
 use novacron_api::resource::{SpecChange, UpdatePlan};
 use novacron_api::vm::{VmAccepted, VmView};
+use novacron_client::{ApiRequest, Client, JsonResponse, RawResponse};
 use novacron_protocol::vm::ChangeEffect;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
@@ -18,7 +19,6 @@ use uuid::Uuid;
 
 use super::spec_file::{SpecFile, complete_spec};
 use super::view;
-use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
 use crate::error::{CliError, CliResult};
 use crate::interrupt::IgnoreInterrupt;
 use crate::invocation::Invocation;

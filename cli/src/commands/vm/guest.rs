@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use novacron_api::vm::VmView;
 use novacron_atomic_file::{AtomicFile, Fsync};
+use novacron_client::{ApiRequest, Client, JsonResponse, encode};
 use novacron_protocol::limits::GUEST_CHUNK_BYTES_MAX;
 use novacron_protocol::vm::VmStatus;
 use novacron_protocol::vm::guest_access::{GuestBytes, GuestCommand, GuestFileChunk, GuestProcess};
 use novacron_protocol::{ByteCount, Millis};
 use serde_json::json;
 
-use crate::client::{ApiRequest, Client, JsonResponse, encode};
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;

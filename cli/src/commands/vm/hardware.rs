@@ -3,12 +3,12 @@
 use clap::{Args, Subcommand};
 use novacron_api::image::ImageView;
 use novacron_api::vm::VmView;
+use novacron_client::JsonResponse;
 use novacron_protocol::ImageId;
 use novacron_protocol::vm::CdDrive;
 use serde_json::{Value, json};
 
 use super::edit;
-use crate::client::JsonResponse;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};

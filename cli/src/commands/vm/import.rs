@@ -2,6 +2,7 @@
 
 use novacron_api::ProblemCode;
 use novacron_api::vm::{StartChoice, VmAccepted, VmView};
+use novacron_client::{Client, JsonResponse};
 use novacron_import::appliance::{Appliance, SourceHardware, SourceNic};
 use novacron_import::disk::{self, TargetFormat};
 use novacron_protocol::storage::image::ImageBoot;
@@ -9,7 +10,6 @@ use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Value, json};
 
-use crate::client::{Client, JsonResponse};
 use crate::commands::image::{self, SourceFile, SourceRole, WorkDir};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

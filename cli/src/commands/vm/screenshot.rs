@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use novacron_api::vm::VmView;
+use novacron_client::ApiRequest;
 
-use crate::client::ApiRequest;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve;

@@ -2,10 +2,10 @@
 
 use clap::Subcommand;
 use novacron_api::vm::{SnapshotView, TakeSnapshot, VmView};
+use novacron_client::JsonResponse;
 use novacron_protocol::Name;
 
 use super::batch::VmSelector;
-use crate::client::JsonResponse;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::output::age;

@@ -7,10 +7,10 @@
 use std::path::Path;
 
 use novacron_api::image::ImageView;
+use novacron_client::Client;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value};
 
-use crate::client::Client;
 use crate::error::{CliError, CliResult};
 use crate::{manifest, resolve};
 

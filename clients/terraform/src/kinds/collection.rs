@@ -5,12 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use novacron_api::ProblemCode;
+use novacron_client::{ApiRequest, Method, encode};
 use serde_json::{Value, json};
-use ureq::http::Method;
 
-use super::{Kind, user_data};
-use crate::client::{ApiRequest, Client, Problem, RequestBody, is_problem};
+use super::{Kind, redaction};
+use crate::client::{Cluster, Refusal, attribute_steps, is_problem};
 use crate::wire::{self, items, text};
 use crate::{field, interrupt};
 
@@ -23,21 +23,15 @@ const DEPENDENT_FIELDS: [&str; 6] =
 
 /// The objects of one kind in one project.
 pub struct Collection<'a> {
-    pub client: &'a Client,
+    pub client: &'a Cluster,
     pub kind: &'static Kind,
     pub project: String,
     warnings: RefCell<Vec<String>>,
 }
 
-/// Percent-encodes a path segment or query value.
-pub fn escape(text: &str) -> String {
-    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-');
-    utf8_percent_encode(text, ESCAPED).to_string()
-}
-
 impl<'a> Collection<'a> {
     /// Selects the project that `state` names, or else the provider's.
-    pub fn new(client: &'a Client, kind: &'static Kind, state: &Value) -> Self {
+    pub fn new(client: &'a Cluster, kind: &'static Kind, state: &Value) -> Self {
         let key = if kind.name == "project" { "name" } else { "project" };
         let project = state[key].as_str().unwrap_or(&client.project).to_owned();
         Self { client, kind, project, warnings: RefCell::default() }
@@ -56,27 +50,24 @@ impl<'a> Collection<'a> {
         self.warnings.into_inner()
     }
 
-    /// Builds a request in this project. `target` is relative to `/api/v1`.
-    pub fn request<'b>(
-        &self,
-        method: Method,
-        target: &str,
-        body: RequestBody<'b>,
-    ) -> ApiRequest<'b> {
-        let mut target = target.to_owned();
-        if self.kind.has_outer("project") {
-            let separator = if target.contains('?') { '&' } else { '?' };
-            target = format!("{target}{separator}project={}", escape(&self.project));
+    /// Adds this project to `target`, a path and query relative to `/api/v1`.
+    pub fn scoped(&self, target: &str) -> String {
+        let separator = if target.contains('?') { '&' } else { '?' };
+        match self.kind.has_outer("project") {
+            true => format!("{target}{separator}project={}", encode(&self.project)),
+            false => target.to_owned(),
         }
-        ApiRequest { method, target, body, etag: None }
     }
 
     /// Sends a request. `path` is relative to the collection.
     pub fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
-        let body = body.map_or(RequestBody::None, RequestBody::Json);
-        let target = format!("/{}{path}", self.kind.plural);
-        let response = self.client.send(&self.request(method, &target, body));
-        if response.as_ref().is_err_and(|error| is_problem(error, "not-found")) {
+        self.call_at(method, &format!("/{}{path}", self.kind.plural), body)
+    }
+
+    fn call_at(&self, method: Method, target: &str, body: Option<&Value>) -> Result<Value> {
+        let request = ApiRequest::new(method, &self.scoped(target));
+        let response = self.client.send(&body.into_iter().fold(request, ApiRequest::json));
+        if response.as_ref().is_err_and(|error| is_problem(error, ProblemCode::NotFound)) {
             self.check_visible()?;
         }
         response
@@ -89,9 +80,8 @@ impl<'a> Collection<'a> {
             return Ok(());
         }
         let ask = |route: &str| {
-            let target = format!("/auth/{route}project={}", escape(&self.project));
-            let (method, body) = (Method::GET, RequestBody::None);
-            self.client.send(&ApiRequest { method, target, body, etag: None })
+            let target = format!("/auth/{route}project={}", encode(&self.project));
+            self.client.send(&ApiRequest::get(&target))
         };
         // A role in the project reveals its objects, even without the permission `read projects`.
         ensure!(
@@ -106,23 +96,32 @@ impl<'a> Collection<'a> {
     }
 
     pub fn get(&self, id_or_name: &str) -> Result<Option<Value>> {
-        match self.call(Method::GET, &format!("/{}", escape(id_or_name)), None) {
-            Err(error) if is_problem(&error, "not-found") => Ok(None),
+        match self.call(Method::GET, &format!("/{}", encode(id_or_name)), None) {
+            Err(error) if is_problem(&error, ProblemCode::NotFound) => Ok(None),
             result => result.map(Some),
         }
     }
 
     /// Returns the first object that `is_wanted` accepts.
     pub fn find(&self, is_wanted: impl Fn(&Value) -> bool) -> Result<Option<Value>> {
+        self.find_in(self.kind.plural, is_wanted)
+    }
+
+    /// Like [`Self::find`], in the collection `plural` of the same project.
+    pub fn find_in(
+        &self,
+        plural: &str,
+        is_wanted: impl Fn(&Value) -> bool,
+    ) -> Result<Option<Value>> {
         let mut query = "?limit=1000".to_owned();
         loop {
-            let page = match self.call(Method::GET, &query, None) {
-                Err(error) if is_problem(&error, "not-found") => return Ok(None),
+            let page = match self.call_at(Method::GET, &format!("/{plural}{query}"), None) {
+                Err(error) if is_problem(&error, ProblemCode::NotFound) => return Ok(None),
                 page => page?,
             };
             match (items(&page["items"]).find(|it| is_wanted(it)), page["next_page_token"].as_str())
             {
-                (None, Some(token)) => query = format!("?limit=1000&page_token={}", escape(token)),
+                (None, Some(token)) => query = format!("?limit=1000&page_token={}", encode(token)),
                 (found, _) => return Ok(found.cloned()),
             }
         }
@@ -131,7 +130,7 @@ impl<'a> Collection<'a> {
     /// Builds the body that gives the object `state`. `view` is null for a new object.
     pub fn manifest(&self, state: &Value, view: &Value) -> Value {
         let mut spec = field::write(self.kind.spec, state, &view["spec"]);
-        user_data::keep_secret_text(self.kind, &view["spec"], &mut spec);
+        redaction::keep_secret_text(self.kind, &view["spec"], &mut spec);
         let name = view.get("name").unwrap_or(&state["name"]);
         let mut manifest = json!({ "name": name, "spec": spec });
         if self.kind.has_outer("labels") {
@@ -155,11 +154,12 @@ impl<'a> Collection<'a> {
             let view = self.get(id)?.context("it no longer exists")?;
             let (target, body) =
                 (format!("/{}/{id}", self.kind.plural), self.manifest(planned, &view));
-            let request = self.request(Method::PUT, &target, RequestBody::Json(&body));
+            let etag = serde_json::from_value(view["etag"].clone())?;
             attempts += 1;
-            match self.client.send(&ApiRequest { etag: view["etag"].as_u64(), ..request }) {
+            match self.client.send(&ApiRequest::replace(&self.scoped(&target), &body, etag)) {
                 Err(error)
-                    if is_problem(&error, "precondition-failed") && attempts < UPDATE_ATTEMPTS => {}
+                    if is_problem(&error, ProblemCode::PreconditionFailed)
+                        && attempts < UPDATE_ATTEMPTS => {}
                 response => return self.wait(&response?),
             }
         }
@@ -184,10 +184,12 @@ impl<'a> Collection<'a> {
         if !self.is_known(planned) || self.call(Method::GET, "?limit=1", None).is_err() {
             return Ok(());
         }
-        let is_final = |problem: &Problem| {
+        let is_final = |Refusal(problem): &Refusal| {
             let mut errors = problem.errors.iter();
-            problem.code == "invalid-request"
-                && errors.any(|it| !it.steps().any(|step| DEPENDENT_FIELDS.contains(&step)))
+            problem.is(ProblemCode::InvalidRequest)
+                && errors.any(|error| {
+                    !attribute_steps(error).any(|step| DEPENDENT_FIELDS.contains(&step))
+                })
         };
         match self.call(Method::POST, "?dry_run=true", Some(&self.manifest(planned, &Value::Null)))
         {
@@ -212,7 +214,7 @@ impl<'a> Collection<'a> {
     /// Deletes an object unless it is already gone, and waits for the operation.
     pub fn delete(&self, id: &str, query: &str) -> Result<()> {
         match self.call(Method::DELETE, &format!("/{id}{query}"), None) {
-            Err(error) if is_problem(&error, "not-found") => Ok(()),
+            Err(error) if is_problem(&error, ProblemCode::NotFound) => Ok(()),
             response => self.wait(&response?),
         }
     }
@@ -226,8 +228,7 @@ impl<'a> Collection<'a> {
         let Some(id) = response["operation"]["id"].as_str() else { return Ok(()) };
         self.poll(|| {
             let target = format!("/operations/{id}?wait_ms=2000");
-            let request = self.request(Method::GET, &target, RequestBody::None);
-            let operation = self.client.send(&request)?;
+            let operation = self.client.send(&ApiRequest::get(&self.scoped(&target)))?;
             let reason = operation["reason"].as_str();
             let describe = |how| format!("operation {id} {how}: {}", reason.unwrap_or("no reason"));
             match text(&operation["status"]) {

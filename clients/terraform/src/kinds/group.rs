@@ -1,8 +1,9 @@
 //! `novacron_instance_group`. Changes wait until the group's instances have followed them.
 
 use anyhow::{Context as _, Result};
+use novacron_api::ProblemCode;
+use novacron_client::Method;
 use serde_json::Value;
-use ureq::http::Method;
 
 use super::collection::Collection;
 use super::{ID, IN_PROJECT, Kind, LABELS, Lifecycle, NAME, vm};
@@ -92,7 +93,7 @@ impl Lifecycle for GroupLifecycle {
     fn delete(&self, api: &Collection<'_>, state: &Value) -> Result<()> {
         let (id, vms) = (text(&state["id"]), api.sibling(&vm::KIND));
         let instances = match api.call(Method::GET, &format!("/{id}/instances"), None) {
-            Err(error) if is_problem(&error, "not-found") => return Ok(()),
+            Err(error) if is_problem(&error, ProblemCode::NotFound) => return Ok(()),
             instances => instances?,
         };
         api.delete(id, "")?;

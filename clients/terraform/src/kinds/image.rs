@@ -4,13 +4,14 @@ use std::io::Read as _;
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
+use novacron_api::ProblemCode;
+use novacron_client::{ApiRequest, encode};
 use ring::digest;
 use serde_json::{Value, json};
-use ureq::http::Method;
 
-use super::collection::{Collection, escape};
+use super::collection::Collection;
 use super::{ID, IN_PROJECT, Kind, LABELS, Lifecycle, NAME, group};
-use crate::client::{self, RequestBody};
+use crate::client;
 use crate::field::Shape::Text;
 use crate::field::{IMPORTED, flag, optional};
 use crate::wire::{self, text};
@@ -109,20 +110,21 @@ impl Lifecycle for ImageLifecycle {
     fn create(&self, api: &Collection<'_>, planned: &Value) -> Result<Value> {
         let [name, source, checksum, convert] =
             ["name", "source", "checksum", "convert"].map(|name| &planned[name]);
-        let import = |route: &str, body| {
+        let import = |route: &str| {
             let target = format!("/image-imports/{route}convert={convert}");
-            api.client.send(&api.request(Method::POST, &target, body))
+            // A member responds only when the transfer is complete.
+            ApiRequest::post_empty(&api.scoped(&target)).extend_timeout(api.client.timeout)
         };
         let pull = json!({ "name": name, "source": source, "checksum": checksum });
         let Some(path) = planned["file"].as_str().map(Path::new) else {
-            return import("pull?", RequestBody::Json(&pull));
+            return api.client.send(&import("pull?").json(&pull));
         };
         checksum.as_str().map_or(Ok(()), |checksum| verify(path, checksum))?;
         let (name, size) = (text(name), client::open(path)?.metadata()?.len());
         let was_free = api.get(name)?.is_none();
-        match import(&format!("upload?name={}&", escape(name)), RequestBody::File(path)) {
+        match api.client.send(&import(&format!("upload?name={}&", encode(name))).file(path)) {
             // Uploads have no idempotency key, so a retry can find the result of its first attempt.
-            Err(error) if was_free && client::is_problem(&error, "name-taken") => {
+            Err(error) if was_free && client::is_problem(&error, ProblemCode::NameTaken) => {
                 api.get(name)?.filter(|image| image["size"] == size).ok_or(error)
             }
             result => result,

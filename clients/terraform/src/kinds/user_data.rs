@@ -5,23 +5,9 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::Kind;
 use super::collection::Collection;
+use super::redaction::{REDACTED, pointer, secret};
 use crate::wire::{self, items, text};
-
-/// In an update, this keeps the stored text.
-const REDACTED: &str = "<redacted>";
-
-/// Returns the JSON pointer of the user-data, in the state and in the API's spec alike.
-fn pointer(kind: &Kind) -> &'static str {
-    let has_template = kind.spec.iter().any(|field| field.name == "template");
-    if has_template { "/template/cloud_init/user_data" } else { "/cloud_init/user_data" }
-}
-
-/// Returns the secret from which the user-data in a spec or state comes.
-fn secret<'a>(kind: &Kind, spec: &'a Value) -> Option<&'a str> {
-    spec.pointer(&format!("{}_secret", pointer(kind)))?.as_str()
-}
 
 fn is_stored(api: &Collection<'_>, view: &Value, wanted: &Value) -> Result<bool> {
     let mut spec = view["spec"].clone();
@@ -61,14 +47,4 @@ pub fn plan(api: &Collection<'_>, prior: &Value, planned: &mut Value) -> Result<
         *wanted = REDACTED.into();
     }
     Ok(())
-}
-
-/// Keeps an update from picking up the new value of an unchanged `user_data_secret`, which would
-/// make the guest repeat its first-boot steps.
-pub fn keep_secret_text(kind: &Kind, current: &Value, spec: &mut Value) {
-    let is_unchanged = secret(kind, spec).is_some_and(|it| Some(it) == secret(kind, current));
-    let cloud_init = spec.pointer_mut(pointer(kind).trim_end_matches("/user_data"));
-    if let Some(cloud_init) = cloud_init.filter(|it| is_unchanged && it["user_data"].is_null()) {
-        cloud_init["user_data"] = REDACTED.into();
-    }
 }

@@ -3,19 +3,18 @@
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
+use novacron_client::Method;
 use serde_json::{Value, json};
-use ureq::http::Method;
 
 use super::collection::Collection;
-use super::{ID, IN_PROJECT, Kind, Lifecycle, NAME, volume};
+use super::{DISK_SIZE, ID, IN_PROJECT, Kind, Lifecycle, NAME, volume};
 use crate::field::Shape::{
-    Address, Blocks, Bool, Choice, Duration, ImageId, List, Map, Number, OptionalBlock, Secret,
-    Section, Set, Size, Text,
+    self, Address, Blocks, Bool, Choice, Duration, ImageId, List, Map, Number, OptionalBlock,
+    Secret, Section, Set, Size, Text,
 };
-use crate::field::{Field, Shape, defaulted, flag, labels, optional, output, required};
+use crate::field::{Field, defaulted, flag, labels, optional, output, required};
 use crate::wire::{UNKNOWN, items, text};
 
-pub const DISK_SIZE: Shape = Size(512);
 const MEMORY_SIZE: Shape = Size(1 << 20);
 /// How long a cloud host may take to report the addresses of a new VM.
 const ADDRESS_TIMEOUT_S: u64 = 120;

@@ -10,11 +10,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use novacron_client::Method;
 use serde_json::{Value, json};
-use ureq::http::Method;
 
 use super::collection::{Collection, POLL_INTERVAL};
-use super::{ID, IN_PROJECT, Kind, Lifecycle, NAME, vm};
+use super::{DISK_SIZE, ID, IN_PROJECT, Kind, Lifecycle, NAME};
 use crate::field::Shape::Text;
 use crate::field::{IMPORTED, flag, optional, output, required};
 use crate::wire::{items, text};
@@ -36,7 +36,7 @@ pub const KIND: Kind = Kind {
         output("attached_to", Text).note("`VM/DISK`, if the last refresh found it attached."),
     ],
     spec: &[
-        required("size", vm::DISK_SIZE),
+        required("size", DISK_SIZE),
         optional("host", Text).kept(),
         optional("pool", Text).kept(),
     ],
@@ -61,7 +61,7 @@ fn find_attached(
         let mut disks = items(&vm["spec"]["disks"]);
         disks.find(|disk| disk["volume"].is_string() && is_wanted(vm, disk)).cloned()
     };
-    let vm = api.sibling(&vm::KIND).find(|vm| disk_of(vm).is_some())?;
+    let vm = api.find_in("vms", |vm| disk_of(vm).is_some())?;
     Ok(vm.and_then(|vm| {
         let disk = disk_of(&vm)?;
         Some(json!({

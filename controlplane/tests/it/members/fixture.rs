@@ -10,15 +10,14 @@ use std::sync::{Arc, LazyLock, RwLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use novacron_api::{INDEX_HEADER, PREFIX};
 use novacron_archive::{BackupKey, BackupWriter};
+use novacron_client::{ApiRequest, BearerToken, Certificate, Client, ClientError};
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
 use novacron_protocol::{ByteCount, Digest};
 use novacron_transport::ClusterAuthority;
 use serde_json::{Value, json};
-use ureq::http;
 use uuid::Uuid;
 
 /// Timeout for any single wait in a test.
@@ -142,15 +141,13 @@ impl MemberFleet {
         const SECRET: &str = "a key of at least thirty-two characters";
         let (backup, key) = (self.dir.path().join("backup"), self.dir.path().join("backup.key"));
         fs::write(&key, SECRET).unwrap();
-        let url = format!("https://{}{PREFIX}/cluster/backup", self.api(number));
-        let response = eventually("a backup to start", || {
-            let request = self.client.agent.post(&url);
-            let response = request.header("authorization", &self.client.authorization).send_empty();
-            response.ok().filter(|response| response.status() == 200)
+        let member = self.client.member(self.api(number));
+        let mut response = eventually("a backup to start", || {
+            member.open(&ApiRequest::post_empty("/cluster/backup")).ok()
         });
         let secret = BackupKey::from_file_content(SECRET).unwrap();
         let mut writer = BackupWriter::new(File::create(&backup).unwrap(), &secret).unwrap();
-        std::io::copy(&mut response.into_body().into_reader(), &mut writer).unwrap();
+        std::io::copy(&mut response.reader, &mut writer).unwrap();
         writer.finish().unwrap();
         (backup, key)
     }
@@ -319,8 +316,7 @@ impl Ports {
 /// An admin client that retries on other members with the same idempotency key.
 #[derive(Clone)]
 pub(crate) struct RetryingClient {
-    agent: ureq::Agent,
-    authorization: String,
+    client: Arc<Client>,
     endpoints: Arc<RwLock<Vec<SocketAddr>>>,
     /// Number of times that this client has retried an API request.
     pub(crate) retries: Arc<AtomicU64>,
@@ -328,21 +324,14 @@ pub(crate) struct RetryingClient {
 
 impl RetryingClient {
     fn new(authority: &ClusterAuthority, token: &str) -> Self {
-        let ca = ureq::tls::Certificate::from_der(authority.certificate()).to_owned();
-        let tls = ureq::tls::TlsConfig::builder()
-            .root_certs(ureq::tls::RootCerts::new_with_certs(&[ca]))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .build();
-        let agent = ureq::Agent::config_builder()
-            .tls_config(tls)
-            .http_status_as_error(false)
-            .allow_non_standard_methods(true)
-            .proxy(None)
-            .timeout_global(Some(Duration::from_secs(60)))
-            .build()
-            .new_agent();
-        let authorization = format!("Bearer {token}");
-        Self { agent, authorization, endpoints: Arc::default(), retries: Arc::default() }
+        let ca = Certificate::from_der(authority.certificate()).to_owned();
+        let client = Client::new(Vec::new(), vec![ca], BearerToken::parse(token).unwrap());
+        let client = Arc::new(client.with_retry_timeout(Duration::ZERO));
+        Self { client, endpoints: Arc::default(), retries: Arc::default() }
+    }
+
+    fn member(&self, endpoint: SocketAddr) -> Client {
+        self.client.only(&format!("https://{endpoint}").parse().unwrap())
     }
 
     fn add(&self, endpoint: SocketAddr) {
@@ -375,12 +364,8 @@ impl RetryingClient {
 
     fn upload(&self, content: &[u8]) {
         let endpoint = self.endpoints.read().unwrap()[0];
-        let url = format!("https://{endpoint}{PREFIX}/blobs/{}", Digest::of(content));
-        let request = http::Request::put(url)
-            .header("authorization", &self.authorization)
-            .header("content-type", "application/zstd")
-            .body(zstd::encode_all(content, 1).unwrap());
-        assert_eq!(self.agent.run(request.unwrap()).unwrap().status(), 201);
+        let frames = zstd::encode_all(content, 1).unwrap();
+        self.member(endpoint).put_blob(Digest::of(content), frames).unwrap();
     }
 
     /// Sends a request and returns the response body. Panics on failure.
@@ -427,23 +412,22 @@ impl RetryingClient {
         path: &str,
         body: Option<&Value>,
         key: &str,
-    ) -> Result<(u16, u64, Value), ureq::Error> {
-        let request = http::Request::builder()
-            .method(method)
-            .uri(format!("https://{endpoint}{PREFIX}{path}"))
-            .header("authorization", &self.authorization)
-            .header("content-type", "application/json");
-        let request =
-            if method == "GET" { request } else { request.header("idempotency-key", key) };
-        let mut response = match body {
-            Some(body) => self.agent.run(request.body(serde_json::to_vec(body).unwrap())?)?,
-            None => self.agent.run(request.body(())?)?,
-        };
-        let index = response.headers().get(INDEX_HEADER);
-        let index = index.and_then(|index| index.to_str().ok()?.parse().ok()).unwrap_or(0);
-        let bytes = response.body_mut().read_to_vec()?;
-        let value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
-        Ok((response.status().as_u16(), index, value))
+    ) -> Result<(u16, u64, Value), ClientError> {
+        let mut request = ApiRequest::new(method.parse().unwrap(), path);
+        if method != "GET" {
+            request = request.with_key(key);
+        }
+        if let Some(body) = body {
+            request = request.json(body);
+        }
+        match self.member(endpoint).execute(&request.extend_timeout(TIMEOUT)) {
+            Ok(response) => {
+                let value = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
+                Ok((response.status, response.index.map_or(0, |index| index.0), value))
+            }
+            Err(ClientError::Rejected(problem)) => Ok((problem.status, 0, json!(problem))),
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use novacron_api::repository::RepositoryView;
+use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
 use serde_json::json;
 
-use crate::client::ApiRequest;
 use crate::commands::backup::location::{LocationArgs, credentials, read_text};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;

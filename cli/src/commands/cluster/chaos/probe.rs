@@ -3,13 +3,13 @@
 use novacron_api::host::HostView;
 use novacron_api::member::MemberView;
 use novacron_api::vm::VmView;
+use novacron_client::Client;
 use novacron_protocol::Labels;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::metrics::query::{QUERY_WINDOW_MS_DEFAULT, QueryResult};
 use novacron_protocol::vm::VmStatus;
 
 use super::file::ProbeCheck;
-use crate::client::{self, Client};
 use crate::error::{CliError, CliResult};
 
 /// Maximum number of unhealthy objects that a failure names.
@@ -56,7 +56,8 @@ fn selected(path: &str, selector: &Labels) -> String {
 }
 
 fn with_query(path: &str, parameters: impl IntoIterator<Item = (&'static str, String)>) -> String {
-    let encode = |(name, value): (&str, String)| format!("{name}={}", client::encode(&value));
+    let encode =
+        |(name, value): (&str, String)| format!("{name}={}", novacron_client::encode(&value));
     let pairs: Vec<String> = parameters.into_iter().map(encode).collect();
     if pairs.is_empty() { path.to_owned() } else { format!("{path}?{}", pairs.join("&")) }
 }

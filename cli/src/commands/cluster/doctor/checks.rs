@@ -3,10 +3,10 @@
 use novacron_api::cluster::ClusterView;
 use novacron_api::cluster::doctor::{CheckGrade, Finding};
 use novacron_api::member::MemberView;
+use novacron_client::Endpoint;
 use serde_json::{Value, json};
 
 use crate::commands::cluster;
-use crate::context::Endpoint;
 use crate::error::CliError;
 use crate::output::table::{Colour, Tone};
 use crate::sanitize::one_line;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use novacron_client::{ApiRequest, Client, ClientError};
 use novacron_protocol::limits::PAGE_LIMIT_MAX;
 use serde_json::Value;
 
 use super::SupportBundle;
-use crate::client::{ApiRequest, Client, ClientError};
 use crate::invocation::Invocation;
 
 /// How a route is read.

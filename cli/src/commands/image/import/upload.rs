@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::{io, thread};
 
 use novacron_api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, MissingBlobsResponse};
+use novacron_client::{Client, ClientError};
 use novacron_import::GrowingFile;
 use novacron_protocol::limits::CHUNK_BYTES;
 use novacron_protocol::{ByteCount, Digest};
 
 use super::{PreparedImage, SourceFile, open};
-use crate::client::{Client, ClientError};
 use crate::error::CliError;
 
 /// Number of image chunks uploaded concurrently, so that compression overlaps with transfer.

@@ -1,49 +1,63 @@
 //! Buffered API responses.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use novacron_api::{Problem, ProblemCode};
-use novacron_protocol::Timestamp;
+use novacron_protocol::{LogIndex, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http;
 
-use super::{ClientError, EndpointError};
-use crate::clock;
-use crate::context::Endpoint;
+use crate::endpoint::Endpoint;
+use crate::error::{ClientError, EndpointError};
 
 /// A JSON response, both raw (`value`, which keeps unknown fields) and parsed (`view`).
 #[derive(Debug, Clone)]
-pub(crate) struct JsonResponse<T> {
-    pub(crate) value: Value,
-    pub(crate) view: T,
+pub struct JsonResponse<T> {
+    pub value: Value,
+    pub view: T,
 }
 
 /// A fully buffered HTTP response.
 #[derive(Debug)]
-pub(crate) struct RawResponse {
-    pub(crate) status: u16,
-    pub(crate) endpoint: Endpoint,
+pub struct RawResponse {
+    pub status: u16,
+    pub endpoint: Endpoint,
     /// The member's wall clock, from the `Date` header.
-    pub(crate) date: Option<Timestamp>,
-    pub(crate) body: Vec<u8>,
+    pub date: Option<Timestamp>,
+    /// The Raft log index of the state that was read or written.
+    pub index: Option<LogIndex>,
+    pub body: Vec<u8>,
 }
 
 impl RawResponse {
-    pub(super) fn read(
+    pub(crate) fn read(
         mut response: http::Response<ureq::Body>,
         endpoint: &Endpoint,
         bytes_max: u64,
     ) -> Result<Self, EndpointError> {
         let date = header(&response, "date")
             .and_then(|text| httpdate::parse_http_date(text).ok())
-            .map(clock::timestamp);
+            .and_then(|date| date.duration_since(UNIX_EPOCH).ok())
+            .map(|since| Timestamp(since.as_secs() * 1_000));
+        let index =
+            header(&response, novacron_api::INDEX_HEADER).and_then(|text| text.parse().ok());
         let body = response.body_mut().with_config().limit(bytes_max).read_to_vec();
         let body = body.map_err(|error| EndpointError::of(endpoint, &error))?;
-        Ok(Self { status: response.status().as_u16(), endpoint: endpoint.clone(), date, body })
+        Ok(Self {
+            status: response.status().as_u16(),
+            endpoint: endpoint.clone(),
+            date,
+            index,
+            body,
+        })
     }
 
-    pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<JsonResponse<T>, ClientError> {
+    /// Parses the body.
+    ///
+    /// # Errors
+    /// [`ClientError::Malformed`] if it is not JSON of that shape.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<JsonResponse<T>, ClientError> {
         let malformed = |error: serde_json::Error| ClientError::Malformed {
             endpoint: self.endpoint.clone(),
             detail: error.to_string(),
@@ -54,7 +68,7 @@ impl RawResponse {
     }
 
     /// Converts an error response into a [`ClientError`].
-    pub(super) fn into_error(self) -> ClientError {
+    pub(crate) fn into_error(self) -> ClientError {
         match serde_json::from_slice::<Problem>(&self.body) {
             Ok(problem) => ClientError::Rejected(Box::new(problem)),
             Err(_) if self.status == ProblemCode::Unavailable.status() => {
@@ -70,7 +84,7 @@ impl RawResponse {
 }
 
 /// Parses `Retry-After` in seconds. Members never send the date form.
-pub(super) fn retry_after(response: &http::Response<ureq::Body>) -> Option<Duration> {
+pub(crate) fn retry_after(response: &http::Response<ureq::Body>) -> Option<Duration> {
     header(response, "retry-after")?.trim().parse().ok().map(Duration::from_secs)
 }
 

@@ -14,21 +14,22 @@ use tungstenite::handshake::HandshakeError;
 use tungstenite::{Error, Message, WebSocket};
 use ureq::http::{HeaderValue, Uri, header};
 
-use super::error::EndpointError;
-use super::response::RawResponse;
-use super::{CONNECT_TIMEOUT, Client, ClientError, RESPONSE_TIMEOUT};
-use crate::context::Endpoint;
+use crate::client::{CONNECT_TIMEOUT, Client};
+use crate::endpoint::Endpoint;
+use crate::error::{ClientError, EndpointError};
+use crate::request::RESPONSE_TIMEOUT;
+use crate::response::RawResponse;
 
 /// A non-blocking WebSocket. Only [`ConsoleSocket::send`] blocks, under backpressure.
 #[derive(Debug)]
-pub(crate) struct ConsoleSocket {
+pub struct ConsoleSocket {
     endpoint: Endpoint,
     socket: WebSocket<StreamOwned<ClientConnection, TcpStream>>,
 }
 
 /// A message received on the WebSocket of a VM console.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum SocketMessage {
+pub enum SocketMessage {
     Bytes(Vec<u8>),
     /// The WebSocket was closed. Holds the reason from the close frame, which may be empty.
     Closed(String),
@@ -36,7 +37,7 @@ pub(crate) enum SocketMessage {
 
 impl Client {
     /// Opens a WebSocket to the first member that is connected to the VM's host.
-    pub(crate) fn connect(&self, target: &str) -> Result<ConsoleSocket, ClientError> {
+    pub fn connect(&self, target: &str) -> Result<ConsoleSocket, ClientError> {
         let target = self.in_project(target);
         let mut faults = Vec::new();
         let mut not_connected = None;
@@ -81,7 +82,7 @@ impl Client {
                 let status = response.status().as_u16();
                 let body = response.into_body().unwrap_or_default();
                 let endpoint = endpoint.clone();
-                Err(RawResponse { status, endpoint, date: None, body }.into_error())
+                Err(RawResponse { status, endpoint, date: None, index: None, body }.into_error())
             }
             Err(error) => Err(malformed(error.to_string())),
         }
@@ -112,7 +113,7 @@ impl Client {
 }
 
 impl ConsoleSocket {
-    pub(crate) fn send(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
+    pub fn send(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
         let mut sent = self.socket.send(Message::binary(bytes.to_vec()));
         while let Err(Error::Io(error)) = &sent
             && error.kind() == ErrorKind::WouldBlock
@@ -126,7 +127,7 @@ impl ConsoleSocket {
     }
 
     /// Returns the next received message, or `None` if reading would block.
-    pub(crate) fn try_recv(&mut self) -> Result<Option<SocketMessage>, ClientError> {
+    pub fn try_recv(&mut self) -> Result<Option<SocketMessage>, ClientError> {
         loop {
             return match self.socket.read() {
                 Ok(Message::Binary(bytes)) => Ok(Some(SocketMessage::Bytes(bytes.to_vec()))),

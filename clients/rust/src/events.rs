@@ -14,9 +14,9 @@ use novacron_api::{Problem, ProblemCode};
 use novacron_protocol::LogIndex;
 use serde_json::Value;
 
-use super::{ApiRequest, Client, ClientError, EndpointError};
-use crate::error::{CliError, CliResult};
-use crate::output;
+use crate::client::{Client, ResponseStream};
+use crate::error::{ClientError, EndpointError};
+use crate::request::ApiRequest;
 
 /// Maximum line length accepted in the event stream; far above an event's size of under 4 KiB.
 const LINE_BYTES_MAX: u64 = 1 << 20;
@@ -25,7 +25,7 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Position in the event stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EventCursor {
+pub struct EventCursor {
     /// Raft log index up to which all events have been received.
     after: LogIndex,
     /// The latest event received, as its Raft log index and its position within that log entry.
@@ -33,7 +33,8 @@ pub(crate) struct EventCursor {
 }
 
 impl EventCursor {
-    pub(crate) fn after(index: LogIndex) -> Self {
+    /// Returns the position after all events of the log entry `index`.
+    pub fn after(index: LogIndex) -> Self {
         Self { after: index, last: (index, u32::MAX) }
     }
 
@@ -48,12 +49,15 @@ impl EventCursor {
 
 /// Calls `each` for every event after `cursor`, until the cluster becomes unreachable. `filter` is
 /// appended to the query string, for example `&audit=true`.
-pub(crate) fn follow(
+///
+/// # Errors
+/// The first error of `each`, or of a request that retries have not helped.
+pub fn follow<E: From<ClientError>>(
     client: &Client,
     filter: &str,
     mut cursor: EventCursor,
-    mut each: impl FnMut(&Value, &EventView) -> CliResult,
-) -> CliResult {
+    mut each: impl FnMut(&Value, &EventView) -> Result<(), E>,
+) -> Result<(), E> {
     loop {
         let before = cursor;
         let path = format!("/events?after={}{filter}", cursor.after);
@@ -61,15 +65,15 @@ pub(crate) fn follow(
         match client.open(&call) {
             Ok(stream) => {
                 let endpoint = stream.endpoint.clone();
-                let end = read_stream(stream.reader, &mut cursor, &mut each)?;
+                let end = read_stream(stream, &mut cursor, &mut each)?;
                 let fault = EndpointError::of_io(&endpoint, &end);
-                output::note(&format!(
+                (client.notify)(&format!(
                     "the stream ended ({fault}); resuming after {}",
                     cursor.after
                 ));
             }
             Err(ClientError::Rejected(problem)) if problem.is(ProblemCode::EventsExpired) => {
-                cursor = skip(&problem, cursor)?;
+                cursor = skip(client, problem, cursor)?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -80,10 +84,14 @@ pub(crate) fn follow(
 }
 
 /// Skips events that the cluster no longer retains, and notifies the user.
-fn skip(problem: &Problem, cursor: EventCursor) -> CliResult<EventCursor> {
-    let rejection = || CliError::from(ClientError::Rejected(Box::new(problem.clone())));
-    let index = problem.resume_after.filter(|index| *index > cursor.after).ok_or_else(rejection)?;
-    output::note(&format!(
+fn skip(
+    client: &Client,
+    problem: Box<Problem>,
+    cursor: EventCursor,
+) -> Result<EventCursor, ClientError> {
+    let index = problem.resume_after.filter(|index| *index > cursor.after);
+    let index = index.ok_or(ClientError::Rejected(problem))?;
+    (client.notify)(&format!(
         "events {} to {index} are no longer retained; skipping them",
         cursor.after.next()
     ));
@@ -92,11 +100,11 @@ fn skip(problem: &Problem, cursor: EventCursor) -> CliResult<EventCursor> {
 
 /// Passes new server-sent events to `each` until the connection ends, and returns the I/O error
 /// that ended it.
-fn read_stream(
-    reader: impl Read,
+fn read_stream<E: From<ClientError>>(
+    ResponseStream { endpoint, reader }: ResponseStream,
     cursor: &mut EventCursor,
-    each: &mut impl FnMut(&Value, &EventView) -> CliResult,
-) -> CliResult<std::io::Error> {
+    each: &mut impl FnMut(&Value, &EventView) -> Result<(), E>,
+) -> Result<std::io::Error, E> {
     let mut lines = LineReader { reader: BufReader::new(reader) };
     let mut block = SseEvent::default();
     loop {
@@ -110,7 +118,10 @@ fn read_stream(
         }
         let SseEvent { id, data } = std::mem::take(&mut block);
         if let Some(data) = data {
-            let malformed = |error| CliError::new(format!("cannot read an event: {error}"));
+            let malformed = |error| ClientError::Malformed {
+                endpoint: endpoint.clone(),
+                detail: format!("cannot read an event: {error}"),
+            };
             let value: Value = serde_json::from_str(&data).map_err(malformed)?;
             let view: EventView = serde::Deserialize::deserialize(&value).map_err(malformed)?;
             if cursor.advance(&view) {
