@@ -3,13 +3,6 @@
 //!
 //! All decisions are made in `novacron-controlplane-core`; this loop only does the I/O.
 
-pub mod forecast;
-pub mod group;
-pub mod rebalance;
-pub mod resync;
-pub mod schedule;
-pub mod upgrade;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

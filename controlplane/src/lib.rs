@@ -23,6 +23,7 @@ pub mod raft;
 mod random;
 pub mod rpc;
 pub mod secrets;
+pub mod tasks;
 pub mod telemetry;
 mod threads;
 pub mod tls;

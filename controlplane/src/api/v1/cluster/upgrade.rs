@@ -16,7 +16,7 @@ use novacron_protocol::wire::upgrade::{NodeAction, NodeRequest};
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
-use crate::leader::upgrade::UpgradeService;
+use crate::tasks::upgrade::UpgradeService;
 
 pub(crate) fn group() -> RouteGroup {
     RouteGroup::new("upgrade", AccessKind::Upgrades)

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
-use novacron_controlplane::telemetry::alert::{AlertSender, AlertService};
+use novacron_controlplane::tasks::alert::AlertService;
+use novacron_controlplane::telemetry::alert::AlertSender;
 use novacron_controlplane::telemetry::query::QueryService;
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::AlertCommand;

@@ -1,6 +1,6 @@
 //! Tests of the forecast routes, from stored samples to responses.
 
-use novacron_controlplane::leader::forecast::ForecastService;
+use novacron_controlplane::tasks::forecast::ForecastService;
 use novacron_controlplane::telemetry::query::QueryService;
 use novacron_controlplane_core::forecast::STEP_DEFAULT;
 use novacron_protocol::vm::VmState;

@@ -78,7 +78,7 @@ mod long {
     use std::sync::mpsc;
 
     use axum::http::{HeaderMap, StatusCode};
-    use novacron_controlplane::leader::schedule::{ClusterActions, run_schedules};
+    use novacron_controlplane::tasks::schedule::{ClusterActions, run_schedules};
 
     use super::*;
     use crate::api::fixture::eventually;

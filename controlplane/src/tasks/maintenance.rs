@@ -2,6 +2,11 @@
 //!
 //! All work is idempotent, so a new leader starts the unfinished tasks again.
 
+mod control_plane;
+mod retention;
+mod steps;
+mod worker;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,7 +17,8 @@ use novacron_protocol::{Name, ObjectId, OperationId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::worker::{MaintenanceContext, RETRY_PAUSE, Result, bounded};
+pub use self::worker::MaintenanceContext;
+use self::worker::{RETRY_PAUSE, Result, bounded};
 
 /// Minimum time between passes, so that a busy cluster does not pay for each change.
 const PASS_INTERVAL: Duration = Duration::from_millis(50);

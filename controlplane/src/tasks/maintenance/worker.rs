@@ -23,7 +23,7 @@ use novacron_repository::access::{OpenError, run_step};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use super::source::{BackupSource, CreateBackupError};
+use crate::backup::{BackupSource, CreateBackupError};
 use crate::cluster::ClusterError;
 use crate::peers::PeerSessions;
 use crate::secrets::KeyringError;
