@@ -26,6 +26,7 @@ use crate::cluster::audit::Auditor;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::peers::PeerSessions;
 use crate::secrets::Keyring;
+use crate::tasks::LeaderTasks;
 use crate::telemetry::query::QueryService;
 
 pub use self::links::{LinkStatus, PeerLinkError, PeerLinks};
@@ -79,12 +80,12 @@ impl Federation {
 
     /// Starts the background tasks. They serve the foreign sessions from `sessions`, and pass
     /// forwarded API requests to `router`. Must be called inside a tokio runtime.
-    pub fn start(&self, router: Router, sessions: mpsc::Receiver<Session>) {
+    pub fn start(&self, tasks: &LeaderTasks, router: Router, sessions: mpsc::Receiver<Session>) {
         tokio::spawn(self.clone().serve(router, sessions));
         tokio::spawn(monitor::run(self.links.clone(), self.cluster.clone()));
         tokio::spawn(self.clone().follow_summaries());
-        tokio::spawn(self.clone().run_recovery_plans());
-        tokio::spawn(self.clone().run_moves());
+        tokio::spawn(tasks.clone().run(recovery::RecoveryPlans(self.clone())));
+        tokio::spawn(tasks.clone().run(cluster_move::ClusterMoves(self.clone())));
     }
 
     /// Commits a command in `project`, and waits until this member has applied it.

@@ -22,6 +22,7 @@ use crate::federation::Federation;
 use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::secrets::Keyring;
+use crate::tasks::LeaderTasks;
 use crate::telemetry::Telemetry;
 use crate::telemetry::export::{Exporter, RequestCounts};
 use crate::telemetry::query::QueryService;
@@ -33,6 +34,7 @@ pub struct ApiContext {
     pub cluster: ClusterHandle,
     pub peers: PeerSessions,
     pub federation: Federation,
+    pub tasks: LeaderTasks,
     pub keyring: Keyring,
     pub blobs: BlobStore,
     pub telemetry: Telemetry,
@@ -56,6 +58,7 @@ pub(crate) struct Api {
     pub(crate) cluster: ClusterHandle,
     pub(crate) peers: PeerSessions,
     pub(crate) federation: Federation,
+    pub(crate) tasks: LeaderTasks,
     pub(crate) keyring: Keyring,
     pub(crate) blobs: BlobStore,
     pub(crate) telemetry: Telemetry,
@@ -93,6 +96,7 @@ impl Api {
             cluster,
             peers,
             federation,
+            tasks,
             keyring,
             blobs,
             oidc,
@@ -112,6 +116,7 @@ impl Api {
             authenticator: Authenticator::new(cluster.clone(), clock),
             limits: RateLimits::new(limits),
             kinds,
+            tasks,
             drill_endpoint,
             oidc,
             openapi: LazyLock::new(openapi),

@@ -22,8 +22,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Federation;
 use super::image::ensure_images;
-use crate::cluster::Consistency;
+use crate::cluster::{ClusterHandle, Consistency};
 use crate::secrets::SealPurpose;
+use crate::tasks::{LeaderTask, TaskRuns};
 
 /// How long a destination holds a source's request while the answer is `Pending`, so that the
 /// source learns of a change at once. Shorter than the timeout of a call.
@@ -36,38 +37,44 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The request that a task is repeating, and that task.
 type Exchange = (MoveRequest, AbortOnDropHandle<()>);
 
-impl Federation {
-    /// Keeps one task per move that calls for a request, while this member is the leader. Runs
-    /// until Raft stops.
-    pub(super) async fn run_moves(self) {
-        let (mut states, mut status) = (self.cluster.watch(), self.cluster.watch_status());
+/// Keeps one task per move that calls for a request.
+pub(super) struct ClusterMoves(pub(super) Federation);
+
+impl LeaderTask for ClusterMoves {
+    const NAME: &str = "cluster-migrations";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.0.cluster
+    }
+
+    async fn lead(&self, runs: &TaskRuns) {
+        let mut states = self.0.cluster.watch();
         let mut exchanges: BTreeMap<(ClusterId, OperationId), Exchange> = BTreeMap::new();
         loop {
-            let is_leader = status.borrow_and_update().ready;
             let state = states.borrow_and_update().clone();
-            let wanted = if is_leader { requests(&state) } else { Vec::new() };
+            let wanted = requests(&state);
             drop(state);
             let mut earlier = std::mem::take(&mut exchanges);
             for (cluster, request) in wanted {
                 let key = (cluster, request.id);
                 let running = earlier.remove(&key).filter(|(sent, _)| *sent == request);
                 let exchange = running.unwrap_or_else(|| {
-                    let task = tokio::spawn(self.clone().repeat_request(cluster, request.clone()));
+                    let task =
+                        tokio::spawn(self.0.clone().repeat_request(cluster, request.clone()));
                     (request, AbortOnDropHandle::new(task))
                 });
                 exchanges.insert(key, exchange);
             }
             drop(earlier);
-            let changed = tokio::select! {
-                changed = states.changed(), if is_leader => changed,
-                changed = status.changed() => changed,
-            };
-            if changed.is_err() {
+            runs.record_success();
+            if states.changed().await.is_err() {
                 return;
             }
         }
     }
+}
 
+impl Federation {
     /// Repeats `request` until the task is aborted, which happens when the move has advanced.
     async fn repeat_request(self, cluster: ClusterId, request: MoveRequest) {
         let key = MoveKey { cluster, id: request.id, vm: request.vm };

@@ -19,7 +19,9 @@ use tokio::time::{Instant, sleep};
 
 use super::image::ensure_images;
 use super::{Federation, PeerLinkError};
+use crate::cluster::ClusterHandle;
 use crate::secrets::{KeyringError, SealPurpose};
+use crate::tasks::{LeaderTask, TaskRuns};
 use crate::threads::run_blocking;
 
 /// Interval at which plans are checked for their next step and for a new report.
@@ -39,29 +41,38 @@ enum ReportError {
     Link(#[from] PeerLinkError),
 }
 
-impl Federation {
-    /// Runs until this member stops, but is idle unless the member is the leader.
-    pub(super) async fn run_recovery_plans(self) {
+/// Takes the steps of recovery plans, and sends their reports and images.
+pub(super) struct RecoveryPlans(pub(super) Federation);
+
+impl LeaderTask for RecoveryPlans {
+    const NAME: &str = "recovery-plans";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.0.cluster
+    }
+
+    async fn lead(&self, runs: &TaskRuns) {
         let mut tasks = JoinSet::new();
         let mut running: BTreeMap<ObjectId, AbortHandle> = BTreeMap::new();
         loop {
             sleep(POLL_INTERVAL).await;
-            let (state, is_leader) = (self.cluster.state(), self.cluster.status().ready);
+            runs.record_success();
+            let state = self.0.cluster.state();
             let plans = state.store::<RecoveryPlanSpec>();
             running.retain(|id, task| {
-                let is_needed = is_leader && plans.get(*id).is_some();
+                let is_needed = plans.get(*id).is_some();
                 if !is_needed {
                     task.abort();
                 }
                 is_needed
             });
             while tasks.try_join_next().is_some() {}
-            if !is_leader || plans.is_empty() {
+            if plans.is_empty() {
                 continue;
             }
             for id in plans.iter().map(|plan| plan.meta.id) {
                 running.entry(id).or_insert_with(|| {
-                    let this = self.clone();
+                    let this = self.0.clone();
                     tasks.spawn(async move {
                         tokio::join!(
                             Box::pin(this.send_reports(id)),
@@ -70,17 +81,19 @@ impl Federation {
                     })
                 });
             }
-            let (began, now) = (Instant::now(), self.clock.timestamp());
+            let (began, now) = (Instant::now(), self.0.clock.timestamp());
             let steps = run_blocking(move || state.due_recovery_steps(now)).await;
             // Many large plans take at most a tenth of a CPU.
             let pause = began.elapsed() * 9;
             for step in steps {
-                self.commit_step(step).await;
+                self.0.commit_step(step).await;
             }
             sleep(pause).await;
         }
     }
+}
 
+impl Federation {
     /// Sends the plan's report whenever it changes, and repeats it until the peer has accepted it.
     async fn send_reports(&self, id: ObjectId) {
         let (mut last, mut delay) = (None, RETRY_DELAY);

@@ -46,14 +46,14 @@ use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, MetricsServices, SessionServer};
 use crate::rpc::site_links::SiteLinks;
 use crate::secrets::{Keyring, KeyringError};
+use crate::tasks::LeaderTasks;
 use crate::tasks::alert::AlertService;
 use crate::tasks::forecast::ForecastService;
 use crate::tasks::group::GroupService;
 use crate::tasks::maintenance::MaintenanceContext;
-use crate::tasks::maintenance::run_repository_maintenance;
 use crate::tasks::rebalance::RebalanceService;
-use crate::tasks::resync::resync;
-use crate::tasks::schedule::{ClusterActions, run_schedules};
+use crate::tasks::resync::HostResyncer;
+use crate::tasks::schedule::ClusterActions;
 use crate::tasks::upgrade::UpgradeService;
 use crate::telemetry::Telemetry;
 use crate::telemetry::alert::AlertSender;
@@ -186,10 +186,15 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         unreachable_after: Duration::from_millis(config.agents.disconnect_after_ms),
     };
     tokio::spawn(leader.run(agent_events));
-    let requests = Arc::default();
-    let upgrades =
-        UpgradeService::new(cluster.clone(), peers.clone(), blobs.clone(), Arc::clone(&requests));
-    tokio::spawn(upgrades.clone().run(clock));
+    let (requests, tasks) = (Arc::default(), LeaderTasks::default());
+    let upgrades = UpgradeService::new(
+        cluster.clone(),
+        peers.clone(),
+        blobs.clone(),
+        Arc::clone(&requests),
+        clock,
+    );
+    tokio::spawn(tasks.clone().run(upgrades.clone()));
     let drill_endpoint = config.chaos.enabled.then(|| endpoint.clone());
     let (foreign_sessions_tx, foreign_sessions) = mpsc::channel(PEERS_MAX);
     let sessions = Arc::new(SessionServer {
@@ -243,22 +248,22 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         queries: queries.clone(),
         interval: Duration::from_millis(config.alerts.interval_ms),
     };
-    tokio::spawn(alerts.run());
+    tokio::spawn(tasks.clone().run(alerts));
     let groups = GroupService {
         cluster: cluster.clone(),
         peers: peers.clone(),
         queries: queries.clone(),
         clock,
     };
-    tokio::spawn(groups.run());
+    tokio::spawn(tasks.clone().run(groups));
     let actions = ClusterActions { cluster: cluster.clone(), keyring: keyring.clone(), clock };
-    tokio::spawn(run_schedules(actions));
+    tokio::spawn(tasks.clone().run(actions));
     let forecasts = ForecastService {
         telemetry: telemetry.clone(),
         queries: queries.clone(),
         step: Millis(config.telemetry.forecast_step_ms),
     };
-    tokio::spawn(forecasts.run());
+    tokio::spawn(tasks.clone().run(forecasts));
     let rebalancer = RebalanceService {
         cluster: cluster.clone(),
         queries: queries.clone(),
@@ -266,9 +271,15 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         keyring: keyring.clone(),
         clock,
     };
-    tokio::spawn(rebalancer.run());
+    tokio::spawn(tasks.clone().run(rebalancer));
     tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
-    tokio::spawn(resync(cluster.clone(), peers.clone(), keyring.clone(), clock));
+    let resyncer = HostResyncer {
+        cluster: cluster.clone(),
+        peers: peers.clone(),
+        keyring: keyring.clone(),
+        clock,
+    };
+    tokio::spawn(tasks.clone().run(resyncer));
     let installer = TrustInstaller {
         authority: authority.clone(),
         identity: Arc::clone(&identity),
@@ -296,7 +307,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     };
     recovery.start();
 
-    tokio::spawn(run_repository_maintenance(MaintenanceContext {
+    tokio::spawn(tasks.clone().run(MaintenanceContext {
         source: BackupSource {
             keyring: keyring.clone(),
             cluster: cluster.clone(),
@@ -322,6 +333,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let reaches_cluster = move |peer| cluster_links.status(peer).reachable;
     exporter.sample_member(telemetry.clone(), Arc::clone(&requests), reaches_cluster);
     let context = ApiContext {
+        tasks: tasks.clone(),
         federation: federation.clone(),
         drill_endpoint,
         requests,
@@ -345,7 +357,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         let _ = api_stopped.await;
     };
     let router = api::router(context);
-    federation.start(router.clone(), foreign_sessions);
+    federation.start(&tasks, router.clone(), foreign_sessions);
     let api = api_runtime.spawn(api::serve(listener, tls, router, config.limits, shutdown));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));

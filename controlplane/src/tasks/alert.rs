@@ -11,10 +11,12 @@ use novacron_protocol::metrics::query::QueryResult;
 use novacron_tsdb::query::QueryError;
 use tokio::task::JoinSet;
 
+use super::{LeaderTask, TaskRuns};
+use crate::cluster::ClusterHandle;
 use crate::telemetry::alert::AlertSender;
 use crate::telemetry::query::{QueryScope, QueryService};
 
-/// The background task for alerts. Every member runs it, but only the leader acts.
+/// The background task for alerts.
 #[derive(Debug)]
 pub struct AlertService {
     pub sender: AlertSender,
@@ -23,26 +25,14 @@ pub struct AlertService {
     pub interval: Duration,
 }
 
-impl AlertService {
-    /// Runs until Raft stops.
-    pub async fn run(self) {
-        let mut status = self.sender.cluster.watch_status();
-        loop {
-            let Ok(term) = status.wait_for(|it| it.ready).await.map(|it| it.term) else { return };
-            let deposed =
-                async { status.wait_for(|it| !it.ready || it.term != term).await.is_ok() };
-            let is_running = tokio::select! {
-                is_running = deposed => is_running,
-                () = Box::pin(self.lead()) => true,
-            };
-            if !is_running {
-                return;
-            }
-        }
+impl LeaderTask for AlertService {
+    const NAME: &str = "alerts";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.sender.cluster
     }
 
-    /// Does the work of one term. Dropping the future aborts the delivery tasks.
-    async fn lead(&self) {
+    async fn lead(&self, runs: &TaskRuns) {
         let mut evaluator = AlertEvaluator::default();
         let (mut deliveries, mut served) = (JoinSet::new(), BTreeSet::new());
         loop {
@@ -57,11 +47,15 @@ impl AlertService {
             }
             served = receivers;
             tokio::time::sleep(self.interval).await;
-            Box::pin(self.round(&mut evaluator)).await;
+            runs.record(Box::pin(self.round(&mut evaluator)).await);
         }
     }
+}
 
-    async fn round(&self, evaluator: &mut AlertEvaluator) {
+impl AlertService {
+    /// Evaluates all rules. An error names the last rule that could not be evaluated.
+    async fn round(&self, evaluator: &mut AlertEvaluator) -> Result<(), String> {
+        let mut result = Ok(());
         let AlertSender { cluster, clock, .. } = &self.sender;
         let rules = evaluator.start_round(&cluster.state());
         for rule in rules {
@@ -72,6 +66,7 @@ impl AlertService {
                 }
                 Err(error) => {
                     tracing::warn!(rule = %rule.meta.name, %error, "cannot evaluate an alert rule");
+                    result = Err(format!("cannot evaluate rule {}: {error}", rule.meta.name));
                     evaluator.handle_error(&rule, error.to_string());
                     None
                 }
@@ -84,6 +79,7 @@ impl AlertService {
         for command in commands {
             self.sender.commit(command).await;
         }
+        result
     }
 
     async fn query(&self, rule: &AlertRule, at: Timestamp) -> Result<Vec<QueryResult>, QueryError> {

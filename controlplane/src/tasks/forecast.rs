@@ -15,6 +15,8 @@ use novacron_tsdb::query::QueryError;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::{LeaderTask, TaskRuns};
+use crate::cluster::ClusterHandle;
 use crate::telemetry::Telemetry;
 use crate::telemetry::query::QueryService;
 use crate::telemetry::usage::{UsageRequest, UsageResponse};
@@ -28,7 +30,7 @@ const REQUEST_STEPS_MAX: u64 = 50_000;
 /// Maximum number of VMs, or else hosts, in one request.
 const REQUEST_OBJECTS_MAX: usize = 1_000;
 
-/// The background task for forecasts. Every member runs it, but only the leader acts.
+/// The background task for forecasts.
 #[derive(Debug)]
 pub struct ForecastService {
     pub telemetry: Telemetry,
@@ -44,26 +46,15 @@ struct TermModels {
     read_through: BTreeMap<VmId, Timestamp>,
 }
 
-impl ForecastService {
-    /// Runs until Raft stops.
-    pub async fn run(self) {
-        let mut status = self.telemetry.cluster.watch_status();
-        loop {
-            let Ok(term) = status.wait_for(|it| it.ready).await.map(|it| it.term) else { return };
-            let deposed =
-                async { status.wait_for(|it| !it.ready || it.term != term).await.is_ok() };
-            let is_running = tokio::select! {
-                is_running = deposed => is_running,
-                () = Box::pin(self.lead()) => true,
-            };
-            if !is_running {
-                return;
-            }
-        }
+impl LeaderTask for ForecastService {
+    const NAME: &str = "forecasts";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.telemetry.cluster
     }
 
     /// Publishes forecasts after each step. Returns if the clock goes back, to start over.
-    async fn lead(&self) {
+    async fn lead(&self, runs: &TaskRuns) {
         let step = self.step;
         let models =
             TermModels { step, forecaster: Forecaster::new(step), read_through: BTreeMap::new() };
@@ -84,14 +75,17 @@ impl ForecastService {
             .await;
             let pause_ms = (through.0 + step.0).saturating_sub(delayed_ms()).min(step.0);
             let mut pause = Duration::from_millis(pause_ms + 1);
-            if let Err(error) = result {
+            if let Err(error) = &result {
                 tracing::debug!(%error, "cannot update forecasts");
                 pause = pause.min(RETRY_INTERVAL);
             }
+            runs.record(result);
             sleep(pause).await;
         }
     }
+}
 
+impl ForecastService {
     /// Learns the history up to `through`. What takes longer than a step is left for the next call.
     async fn update(
         &self,

@@ -19,7 +19,8 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::ClusterHandle;
+use super::{LeaderTask, TaskRuns};
+use crate::cluster::{ClusterError, ClusterHandle};
 use crate::peers::PeerSessions;
 use crate::telemetry::query::{QueryScope, QueryService};
 
@@ -34,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const PROPOSALS_MAX: usize = 64;
 
-/// The background task for instance groups. Every member runs it, but only the leader acts.
+/// The background task for instance groups.
 #[derive(Debug, Clone)]
 pub struct GroupService {
     pub cluster: ClusterHandle,
@@ -43,26 +44,14 @@ pub struct GroupService {
     pub clock: Clock,
 }
 
-impl GroupService {
-    /// Runs until Raft stops.
-    pub async fn run(self) {
-        let mut status = self.cluster.watch_status();
-        loop {
-            let Ok(term) = status.wait_for(|it| it.ready).await.map(|it| it.term) else { return };
-            let deposed =
-                async { status.wait_for(|it| !it.ready || it.term != term).await.is_ok() };
-            let is_running = tokio::select! {
-                is_running = deposed => is_running,
-                () = Box::pin(self.lead()) => true,
-            };
-            if !is_running {
-                return;
-            }
-        }
+impl LeaderTask for GroupService {
+    const NAME: &str = "instance-groups";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.cluster
     }
 
-    /// Does the work of one term. Dropping the future aborts its probes and queries.
-    async fn lead(&self) {
+    async fn lead(&self, runs: &TaskRuns) {
         let mut controller = GroupController::default();
         let (mut probes, mut queries) = (JoinSet::new(), JoinSet::new());
         let mut hosts: BTreeMap<HostId, Arc<Mutex<()>>> = BTreeMap::new();
@@ -97,17 +86,18 @@ impl GroupService {
                     .autoscale(now, &state, |metric, vm| load.get(&(metric, vm.meta.id)).copied());
             }
             commands.extend(controller.reconcile(now, &state));
-            let commands = futures_util::stream::iter(commands);
-            commands.for_each_concurrent(PROPOSALS_MAX, |command| self.propose(command)).await;
+            let proposals =
+                futures_util::stream::iter(commands).map(|command| self.propose(command));
+            let results: Vec<_> = proposals.buffer_unordered(PROPOSALS_MAX).collect().await;
+            runs.record(results.into_iter().collect::<Result<(), _>>());
         }
     }
+}
 
+impl GroupService {
     /// Proposes a command. After a failure, the controller returns it again if it is still needed.
-    async fn propose(&self, command: Command) {
-        let envelope = Envelope::system(self.clock.timestamp(), command);
-        if let Err(error) = self.cluster.propose(envelope).await {
-            tracing::debug!(%error, "cannot propose a change of an instance group");
-        }
+    async fn propose(&self, command: Command) -> Result<(), ClusterError> {
+        self.cluster.propose(Envelope::system(self.clock.timestamp(), command)).await.map(drop)
     }
 
     /// Waits for the next evaluation, then reads the metrics on which any group scales.

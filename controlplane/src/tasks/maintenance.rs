@@ -19,6 +19,8 @@ use tokio::time::sleep;
 
 pub use self::worker::MaintenanceContext;
 use self::worker::{RETRY_PAUSE, Result, bounded};
+use super::{LeaderTask, TaskRuns};
+use crate::cluster::ClusterHandle;
 
 /// Minimum time between passes, so that a busy cluster does not pay for each change.
 const PASS_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,23 +35,19 @@ enum Job {
     Deletions(ObjectId),
 }
 
-/// Maintains the repositories whenever this member is the leader. Exits when Raft stops.
-pub async fn run_repository_maintenance(context: MaintenanceContext) {
-    let mut status = context.source.cluster.watch_status();
-    loop {
-        let Ok(term) = status.wait_for(|it| it.ready).await.map(|it| it.term) else { return };
-        let deposed = async { status.wait_for(|it| !it.ready || it.term != term).await.is_ok() };
-        let is_running = tokio::select! {
-            is_running = deposed => is_running,
-            () = lead(&context) => false,
-        };
-        if !is_running {
-            return;
-        }
+impl LeaderTask for MaintenanceContext {
+    const NAME: &str = "repositories";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.source.cluster
+    }
+
+    async fn lead(&self, runs: &TaskRuns) {
+        maintain(self, runs).await;
     }
 }
 
-async fn lead(context: &MaintenanceContext) {
+async fn maintain(context: &MaintenanceContext, runs: &TaskRuns) {
     let mut states = context.source.cluster.watch();
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<Job, AbortHandle>::new());
     loop {
@@ -77,6 +75,8 @@ async fn lead(context: &MaintenanceContext) {
         }
         running.iter().filter(|(job, _)| !wanted.contains(job)).for_each(|(_, it)| it.abort());
         drop(state);
+        // A failure belongs to its repository, and is recorded in the operation.
+        runs.record_success();
         sleep(PASS_INTERVAL).await;
         tokio::select! {
             changed = states.changed() => if changed.is_err() {

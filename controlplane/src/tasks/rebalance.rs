@@ -1,6 +1,4 @@
 //! Runs the rebalancer while this member is the leader.
-//!
-//! This work is separate from the leader loop, so planning delays no lease or failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +10,7 @@ use novacron_daemon::Clock;
 use novacron_protocol::{LogIndex, Timestamp};
 use tokio::time::Instant;
 
+use super::{LeaderTask, TaskRuns};
 use crate::cluster::ClusterHandle;
 use crate::peers::PeerSessions;
 use crate::secrets::Keyring;
@@ -25,7 +24,7 @@ const PAUSE_FACTOR: u32 = 100;
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// The rebalancer's background task. Every member runs it, but only the leader acts.
+/// The rebalancer's background task.
 #[derive(Debug)]
 pub struct RebalanceService {
     pub cluster: ClusterHandle,
@@ -35,12 +34,16 @@ pub struct RebalanceService {
     pub clock: Clock,
 }
 
-impl RebalanceService {
-    /// Runs until Raft stops.
-    pub async fn run(self) {
-        let mut status = self.cluster.watch_status();
+impl LeaderTask for RebalanceService {
+    const NAME: &str = "rebalancer";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.cluster
+    }
+
+    async fn lead(&self, runs: &TaskRuns) {
         let (mut plan_at, mut planned_from) = (Instant::now(), (LogIndex(0), Timestamp(0)));
-        while status.wait_for(|it| it.ready).await.is_ok() && status.has_changed().is_ok() {
+        loop {
             let (state, at) = (self.cluster.state(), self.clock.timestamp());
             let inputs = (state.applied(), self.queries.forecasts().at());
             let (rebalancer, started) = (state.rebalancer(), Instant::now());
@@ -53,18 +56,25 @@ impl RebalanceService {
                 plan_at = started + (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
                 planned_from = inputs;
             }
-            // A host whose desired state cannot be decrypted would not learn of a migration.
-            if let Some(command) = command
-                && self.keyring.locked_keys(&state).0.is_empty()
-                && let Err(error) = self.cluster.propose(Envelope::system(at, command)).await
-            {
-                tracing::debug!(%error, "cannot propose a command of the rebalancer");
+            match command {
+                None => runs.record_success(),
+                // A host whose desired state cannot be decrypted would not learn of a migration.
+                Some(_) if !self.keyring.locked_keys(&state).0.is_empty() => {
+                    runs.record(Err("the leader cannot decrypt all data keys"));
+                }
+                Some(command) => {
+                    runs.record(
+                        self.cluster.propose(Envelope::system(at, command)).await.map(drop),
+                    );
+                }
             }
             drop(state);
             tokio::time::sleep(TICK).await;
         }
     }
+}
 
+impl RebalanceService {
     async fn plan(&self, state: Arc<State>, at: Timestamp) -> Option<Command> {
         let (forecasts, peers) = (self.queries.forecasts(), self.peers.clone());
         run_blocking(move || {

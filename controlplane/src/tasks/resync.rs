@@ -26,6 +26,7 @@ use novacron_transport::{Session, SessionError};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::{LeaderTask, TaskRuns};
 use crate::clock::Clock;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::peers::PeerSessions;
@@ -66,35 +67,42 @@ enum ResyncError {
     Keyring(#[from] KeyringError),
 }
 
-/// Brings the cluster state up to date after a restore from a backup. Fetches the VM records from
-/// each host that reconnects and merges them into the state.
-///
-/// Runs until this member stops, but is idle unless the member is the Raft leader.
-pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, keyring: Keyring, clock: Clock) {
-    let mut states = cluster.watch_throttled();
-    while states.current().last_restore().is_none() {
-        if !states.changed().await {
-            return;
-        }
+impl LeaderTask for HostResyncer {
+    const NAME: &str = "resync";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.cluster
     }
-    let resyncer = HostResyncer { cluster, keyring, clock, slots: Semaphore::new(CONCURRENCY) };
-    let (mut pending, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
-    // This loop never ends, because the backup may not list every host. A host that joined after
-    // the backup was taken can reconnect at any time, and its VM records must be merged too.
-    loop {
-        let poll_at = Instant::now() + POLL_INTERVAL;
-        if resyncer.cluster.status().ready {
-            let state = resyncer.cluster.state();
-            let due = peers.sessions().into_iter().filter_map(|session| due(&state, session));
+
+    async fn lead(&self, runs: &TaskRuns) {
+        let mut states = self.cluster.watch_throttled();
+        while states.current().last_restore().is_none() {
+            runs.record_success();
+            if !states.changed().await {
+                return;
+            }
+        }
+        let slots = Semaphore::new(CONCURRENCY);
+        let (mut pending, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
+        // This loop never ends, because the backup may not list every host. A host that joined after
+        // the backup was taken can reconnect at any time, and its VM records must be merged too.
+        loop {
+            let (poll_at, state) = (Instant::now() + POLL_INTERVAL, self.cluster.state());
+            let due = self.peers.sessions().into_iter().filter_map(|session| due(&state, session));
             let due = due.filter(|(host, _)| pending.insert(*host));
-            tasks.extend(due.map(|(host, session)| resyncer.try_resync(host, session)));
+            tasks.extend(due.map(|(host, session)| self.try_resync(&slots, host, session)));
+            drop(state);
+            if pending.is_empty() {
+                runs.record_success();
+            }
+            // Wait for the running tasks only until `poll_at`. Otherwise one unresponsive host would
+            // keep this loop from noticing newly connected hosts.
+            while let Ok(Some((host, result))) = timeout_at(poll_at, tasks.next()).await {
+                pending.remove(&host);
+                runs.record(result.map_err(|error| format!("cannot resync host {host}: {error}")));
+            }
+            sleep_until(poll_at).await;
         }
-        // Wait for the running tasks only until `poll_at`. Otherwise one unresponsive host would
-        // keep this loop from noticing newly connected hosts.
-        while let Ok(Some(host)) = timeout_at(poll_at, tasks.next()).await {
-            pending.remove(&host);
-        }
-        sleep_until(poll_at).await;
     }
 }
 
@@ -105,21 +113,29 @@ fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
     state.host(id).is_none_or(|host| host.status.needs_resync).then_some((id, session))
 }
 
-struct HostResyncer {
-    cluster: ClusterHandle,
-    keyring: Keyring,
-    clock: Clock,
-    slots: Semaphore,
+/// Merges the VM records of each host that reconnects into a restored cluster state.
+#[derive(Debug)]
+pub struct HostResyncer {
+    pub cluster: ClusterHandle,
+    pub peers: PeerSessions,
+    pub keyring: Keyring,
+    pub clock: Clock,
 }
 
 impl HostResyncer {
-    async fn try_resync(&self, host: HostId, session: Session) -> HostId {
-        let _slot = self.slots.acquire().await;
-        match self.resync(host, &session).await {
+    async fn try_resync(
+        &self,
+        slots: &Semaphore,
+        host: HostId,
+        session: Session,
+    ) -> (HostId, Result<(), ResyncError>) {
+        let _slot = slots.acquire().await;
+        let result = self.resync(host, &session).await;
+        match &result {
             Ok(vms) => tracing::info!(%host, vms, "resynced host"),
             Err(error) => tracing::info!(%host, %error, "cannot resync host yet"),
         }
-        host
+        (host, result.map(drop))
     }
 
     /// Fetches the desired state that a host last received, and merges it into the restored cluster

@@ -13,31 +13,27 @@ use novacron_protocol::ObjectId;
 use novacron_protocol::schedule::AttemptStatus;
 use tokio::time::sleep;
 
+use super::{LeaderTask, TaskRuns};
+use crate::cluster::ClusterHandle;
+
 pub use self::action::ClusterActions;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Steps the schedules while this member is the leader. Runs until Raft stops.
-pub async fn run_schedules(actions: ClusterActions) {
-    let mut status = actions.cluster.watch_status();
-    loop {
-        let Ok(term) = status.wait_for(|it| it.ready).await.map(|it| it.term) else { return };
-        let deposed = async { status.wait_for(|it| !it.ready || it.term != term).await.is_ok() };
-        let lead = async {
-            let mut attempts = BTreeMap::new();
-            loop {
-                let state = actions.cluster.state();
-                step(&actions, &state, &mut attempts).await;
-                drop(state);
-                sleep(STEP_INTERVAL).await;
-            }
-        };
-        let is_running = tokio::select! {
-            is_running = deposed => is_running,
-            () = Box::pin(lead) => true,
-        };
-        if !is_running {
-            return;
+impl LeaderTask for ClusterActions {
+    const NAME: &str = "schedules";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.cluster
+    }
+
+    async fn lead(&self, runs: &TaskRuns) {
+        let mut attempts = BTreeMap::new();
+        loop {
+            let state = self.cluster.state();
+            runs.record(step(self, &state, &mut attempts).await);
+            drop(state);
+            sleep(STEP_INTERVAL).await;
         }
     }
 }
@@ -46,12 +42,14 @@ async fn step(
     actions: &ClusterActions,
     state: &State,
     attempts: &mut BTreeMap<ObjectId, AttemptTask>,
-) {
+) -> Result<(), &'static str> {
+    let mut result = Ok(());
     attempts.retain(|id, _| state.schedule_activity(*id).is_some_and(|it| it.job.is_running()));
     let (now, mut proposals) = (actions.clock.timestamp(), Vec::new());
     for (object, activity) in state.schedules() {
         let Ok(times) = object.spec.settings.times() else {
             tracing::error!(schedule = %object.meta.name, "unknown time zone; update tzdata");
+            result = Err("a schedule has an unknown time zone; update tzdata");
             continue;
         };
         let id = object.meta.id;
@@ -71,4 +69,5 @@ async fn step(
         }
     }
     attempts.extend(join_all(proposals).await.into_iter().flatten());
+    result
 }

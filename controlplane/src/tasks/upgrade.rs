@@ -14,8 +14,9 @@ use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::upgrade::{NodeReport, NodeRequest, UpgradeComponent};
 
+use super::{LeaderTask, TaskRuns};
 use crate::blobs::BlobStore;
-use crate::cluster::{ClusterHandle, Consistency};
+use crate::cluster::{ClusterError, ClusterHandle, Consistency};
 use crate::peers::PeerSessions;
 use crate::telemetry::export::RequestCounts;
 
@@ -33,7 +34,24 @@ pub struct UpgradeService {
     peers: PeerSessions,
     blobs: BlobStore,
     requests: Arc<RequestCounts>,
+    clock: Clock,
     handler: UpgradeHandler,
+}
+
+impl LeaderTask for UpgradeService {
+    const NAME: &str = "upgrades";
+
+    fn cluster(&self) -> &ClusterHandle {
+        &self.cluster
+    }
+
+    async fn lead(&self, runs: &TaskRuns) {
+        let mut controller = UpgradeController::default();
+        loop {
+            tokio::time::sleep(TICK).await;
+            runs.record(self.step(&mut controller).await);
+        }
+    }
 }
 
 impl UpgradeService {
@@ -42,48 +60,37 @@ impl UpgradeService {
         peers: PeerSessions,
         blobs: BlobStore,
         requests: Arc<RequestCounts>,
+        clock: Clock,
     ) -> Self {
         let handler =
             UpgradeHandler::new(UpgradeComponent::ControlPlane, novacron_daemon::version());
-        Self { cluster, peers, blobs, requests, handler }
+        Self { cluster, peers, blobs, requests, clock, handler }
     }
 
-    /// Drives the cluster's upgrade while this member is the leader. Runs until Raft stops.
-    pub async fn run(self, clock: Clock) {
-        let mut status = self.cluster.watch_status();
-        let (mut controller, mut term) = (UpgradeController::default(), None);
-        while status.wait_for(|it| it.ready).await.is_ok() && status.has_changed().is_ok() {
-            tokio::time::sleep(TICK).await;
-            if self.cluster.state().open_upgrade().is_none() {
-                continue;
-            }
-            // A deposed leader must not install what its successor has rolled back.
-            let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { continue };
-            let (state, now) = (view.state, self.cluster.status());
-            if !now.ready {
-                continue;
-            }
-            if term.replace(now.term) != Some(now.term) {
-                controller = UpgradeController::default();
-            }
-            let calls = controller.requests(clock.now(), &state).into_iter().map(|(node, it)| {
-                let this = self.clone();
-                async move { (node, this.ask(node.into(), it).await) }
-            });
-            let mut reports =
-                stream::iter(Vec::from_iter(calls)).buffer_unordered(CONCURRENT_CALLS_MAX);
-            while let Some((node, report)) = reports.next().await {
-                if let Some(report) = report {
-                    controller.handle_report(clock.now(), &state, node, report);
-                }
-            }
-            if let Some(command) = controller.reconcile(clock.now(), &state)
-                && let Err(error) =
-                    self.cluster.propose(Envelope::system(clock.timestamp(), command)).await
-            {
-                tracing::debug!(%error, "cannot record the progress of the upgrade");
+    /// Polls the nodes of the open upgrade, if there is one, and records its progress.
+    async fn step(&self, controller: &mut UpgradeController) -> Result<(), ClusterError> {
+        if self.cluster.state().open_upgrade().is_none() {
+            return Ok(());
+        }
+        // A deposed leader must not install what its successor has rolled back.
+        let (state, clock) =
+            (self.cluster.read(Consistency::Linearizable).await?.state, self.clock);
+        if !self.cluster.status().ready {
+            return Ok(());
+        }
+        let calls = controller.requests(clock.now(), &state).into_iter().map(|(node, it)| {
+            let this = self.clone();
+            async move { (node, this.ask(node.into(), it).await) }
+        });
+        let mut reports =
+            stream::iter(Vec::from_iter(calls)).buffer_unordered(CONCURRENT_CALLS_MAX);
+        while let Some((node, report)) = reports.next().await {
+            if let Some(report) = report {
+                controller.handle_report(clock.now(), &state, node, report);
             }
         }
+        let Some(command) = controller.reconcile(clock.now(), &state) else { return Ok(()) };
+        self.cluster.propose(Envelope::system(clock.timestamp(), command)).await.map(drop)
     }
 
     /// Sends `request` to a node, which may be this member. Returns `None` if it does not answer.

@@ -102,6 +102,30 @@ fn no_request_fails_during_leadership_transfer() {
 }
 
 #[test]
+fn background_tasks_run_only_on_the_leader_and_follow_it() {
+    let mut fleet = MemberFleet::begin();
+    fleet.add(2, None);
+    let tasks_of = |number| {
+        let (_, _, cluster) =
+            fleet.client.once(fleet.api(number), "GET", "/cluster", None, "").ok()?;
+        Some(cluster["leader_tasks"].as_array().cloned().unwrap_or_default())
+    };
+    let has_run = |number, name: &str| {
+        let is_task =
+            |task: &serde_json::Value| task["name"] == name && task["last_run_ago_ms"].is_u64();
+        tasks_of(number)?.iter().any(is_task).then_some(())
+    };
+    eventually("the first leader's schedules", || has_run(1, "schedules"));
+    fleet.client.call(
+        "POST",
+        "/cluster/leadership",
+        Some(&json!({ "to": fleet.id_of(2).unwrap() })),
+    );
+    eventually("the second leader's schedules", || has_run(2, "schedules"));
+    eventually("the first leader's tasks to end", || tasks_of(1).filter(Vec::is_empty));
+}
+
+#[test]
 fn old_majority_exits_after_forced_recovery() {
     let mut fleet = MemberFleet::begin();
     fleet.add(2, None);

@@ -6,7 +6,7 @@ pub mod overview;
 use novacron_protocol::cluster::ClusterCounts;
 use novacron_protocol::cluster::drill::{BlastRadius, DrillResult, StartDrill};
 use novacron_protocol::cluster::upgrade::Upgrade;
-use novacron_protocol::{ClusterId, LogIndex, Name, ObjectId, Term, UtcTime};
+use novacron_protocol::{ClusterId, LogIndex, Millis, Name, ObjectId, Term, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use crate::member::MemberRef;
@@ -33,6 +33,22 @@ pub struct ClusterView {
     /// Protocol versions of the cluster and of the responding member.
     #[serde(default)]
     pub protocol: Option<ProtocolVersions>,
+    /// Background tasks, if the responding member is the leader and the caller may read members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leader_tasks: Vec<LeaderTaskView>,
+}
+
+/// A background task of the leader, such as `schedules` or `alerts`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeaderTaskView {
+    pub name: String,
+    /// Time since its last pass ended; `null` before the first. Some tasks run only after a change.
+    pub last_run_ago_ms: Option<Millis>,
+    /// Time for which every pass has failed; `null` if the last one succeeded.
+    pub failing_for_ms: Option<Millis>,
+    /// The error of the last pass.
+    pub error: Option<String>,
 }
 
 /// The protocol version that the cluster uses, and the newest one that the responding member

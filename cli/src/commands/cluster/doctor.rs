@@ -72,6 +72,7 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
     }
     let seen: Vec<&ClusterView> = seen.iter().collect();
     report.push(doctor::leader(&seen));
+    report.extend(doctor::leader_tasks(&seen));
     let members = list_stale::<MemberView>(&client, "members", report);
     if let Some(members) = &members {
         report.extend(doctor::members(members));

@@ -65,6 +65,7 @@ fn doctor_view(ctx: &RequestContext, state: &State) -> Result<DoctorView, ApiErr
     let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, None);
     let cluster = cluster_view(ctx, state)?;
     let mut findings = vec![doctor::leader(&[&cluster])];
+    findings.extend(doctor::leader_tasks(&[&cluster]));
     if may_read(AccessKind::Members) {
         let members = state.members().map(|it| MemberSpec::view(&ctx.api, state, it));
         findings.extend(doctor::members(&members.collect::<Vec<_>>()));
@@ -125,6 +126,10 @@ fn cluster_view(ctx: &RequestContext, state: &State) -> Result<ClusterView, ApiE
         counts: counts(state),
         version: novacron_daemon::version().to_owned(),
         protocol: Some(ProtocolVersions { cluster: state.version().0, member: SUPPORTED.newest.0 }),
+        leader_tasks: match ctx.caller.may(state, Verb::Read, AccessKind::Members, None) {
+            true => ctx.api.tasks.views(),
+            false => Vec::new(),
+        },
     };
     Ok(view)
 }

@@ -24,6 +24,7 @@ use novacron_controlplane::raft::{
 };
 use novacron_controlplane::rpc::admission::Admission;
 use novacron_controlplane::secrets::Keyring;
+use novacron_controlplane::tasks::LeaderTasks;
 use novacron_controlplane::telemetry::Telemetry;
 use novacron_controlplane::telemetry::export::Exporter;
 use novacron_controlplane::telemetry::query::QueryService;
@@ -206,6 +207,7 @@ impl TestMember {
             clock,
         };
         let router = api::router(ApiContext {
+            tasks: LeaderTasks::default(),
             federation: federation.clone(),
             drill_endpoint: None,
             requests: Arc::default(),
@@ -481,7 +483,7 @@ async fn accept_peers(
     router: axum::Router,
 ) {
     let (sessions_tx, sessions) = mpsc::channel(64);
-    federation.start(router, sessions);
+    federation.start(&LeaderTasks::default(), router, sessions);
     while let Some(incoming) = endpoint.accept().await {
         match incoming {
             IncomingPeer::Foreign(session) => sessions_tx.send(session).await.unwrap(),

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use novacron_protocol::Millis;
 use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{TargetState, VmStatus};
 use serde::{Deserialize, Serialize};
 
-use super::ClusterView;
+use super::{ClusterView, LeaderTaskView};
 use crate::backup::BackupView;
 use crate::ha::HaView;
 use crate::host::HostView;
@@ -19,6 +20,8 @@ use crate::vm::{ObservedView, VmView};
 
 /// Maximum number of resource names in one finding.
 const NAMES_MAX: usize = 5;
+/// A task that has failed for less time may only have met an election.
+const TASK_FAILURE_MIN: Millis = Millis(60_000);
 /// The release series in `docs/reference/support.md`.
 const TESTED_SERIES: [(&str, [&str; 3]); 2] =
     [("QEMU", ["7.2", "10.0", "11.1"]), ("libvirt", ["9.0", "11.3", "12.8"])];
@@ -114,6 +117,17 @@ pub fn leader(clusters: &[&ClusterView]) -> Finding {
             "an election may be in progress; retry in a few seconds",
         ),
     }
+}
+
+/// Reports the leader's background tasks that keep failing.
+pub fn leader_tasks(clusters: &[&ClusterView]) -> Vec<Finding> {
+    let finding = |task: &LeaderTaskView| {
+        let (name, error) = (&task.name, task.error.as_ref()?);
+        let seconds = task.failing_for_ms.filter(|time| *time >= TASK_FAILURE_MIN)?.0 / 1_000;
+        let text = format!("the leader's task {name} has failed for {seconds} s: {error}");
+        Some(Finding::warn("leader", text, "see the leader's log"))
+    };
+    clusters.iter().flat_map(|cluster| &cluster.leader_tasks).filter_map(finding).collect()
 }
 
 /// Checks that enough members vote and that the leader reaches them.

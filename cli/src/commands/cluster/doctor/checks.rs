@@ -100,7 +100,7 @@ pub(super) fn coverage(members: &[MemberView], endpoints: &[Endpoint]) -> Findin
 
 #[cfg(test)]
 mod tests {
-    use novacron_api::cluster::doctor::{hosts, leader, members, releases};
+    use novacron_api::cluster::doctor::{hosts, leader, leader_tasks, members, releases};
     use novacron_api::host::HostView;
 
     use super::*;
@@ -144,6 +144,19 @@ mod tests {
         let mut report = DoctorReport::default();
         report.extend(findings);
         report.render(Colour::Never)
+    }
+
+    #[test]
+    fn task_is_reported_once_it_has_failed_for_a_minute() {
+        let texts = |failing_for_ms: u64| {
+            let mut cluster = cluster(Some(1), "0.2.0");
+            let task =
+                json!({ "name": "alerts", "failing_for_ms": failing_for_ms, "error": "no data" });
+            cluster.leader_tasks = vec![serde_json::from_value(task).unwrap()];
+            Vec::from_iter(leader_tasks(&[&cluster]).into_iter().map(|finding| finding.text))
+        };
+        assert!(texts(59_000).is_empty());
+        assert_eq!(texts(61_000), ["the leader's task alerts has failed for 61 s: no data"]);
     }
 
     #[test]

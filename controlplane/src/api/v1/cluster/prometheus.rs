@@ -114,6 +114,12 @@ fn raft_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "Age of the latest snapshot; absent until this process has created one";
     out.family("novacron_raft_snapshot_age_seconds", help, age.map(|s| ([], ConstGauge::new(s))))?;
 
+    let tasks = api.tasks.views().into_iter().map(|task| {
+        ([("task", task.name)], ConstGauge::new(task.failing_for_ms.map_or(0, |ms| ms.0 / 1_000)))
+    });
+    let help = "Time for which each pass of a background `task` has failed; only on the leader";
+    out.family("novacron_leader_task_failing_seconds", help, tasks)?;
+
     out.single("novacron_raft_elections", "Elections started by this member", &raft.elections)?;
     out.single("novacron_raft_leader_changes", "Leader changes observed", &raft.leader_changes)?;
     let help = "Proposals and reads rejected because too many were pending";

@@ -107,7 +107,7 @@ async fn member_releases(
 ) -> Result<Vec<MemberRelease>, ApiError> {
     let api = &ctx.api;
     let (cluster, peers, blobs) = (api.cluster.clone(), api.peers.clone(), api.blobs.clone());
-    let service = UpgradeService::new(cluster, peers, blobs, api.requests.clone());
+    let service = UpgradeService::new(cluster, peers, blobs, api.requests.clone(), api.clock);
     let mut releases = Vec::new();
     for member in state.members() {
         let (id, request) = (member.meta.id, NodeRequest { upgrade, action: NodeAction::Report });

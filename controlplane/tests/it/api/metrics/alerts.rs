@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
+use novacron_controlplane::tasks::LeaderTasks;
 use novacron_controlplane::tasks::alert::AlertService;
 use novacron_controlplane::telemetry::alert::AlertSender;
 use novacron_controlplane::telemetry::query::QueryService;
@@ -35,7 +36,7 @@ fn start_alerts(member: &TestMember, interval: Duration) {
         queries: QueryService::new(member.telemetry.clone()),
         interval,
     };
-    member.runtime.spawn(service.run());
+    member.runtime.spawn(LeaderTasks::default().run(service));
 }
 
 /// An HTTP server that answers with `status` and records each request's id and first alert.

@@ -1,5 +1,6 @@
 //! Tests of the forecast routes, from stored samples to responses.
 
+use novacron_controlplane::tasks::LeaderTasks;
 use novacron_controlplane::tasks::forecast::ForecastService;
 use novacron_controlplane::telemetry::query::QueryService;
 use novacron_controlplane_core::forecast::STEP_DEFAULT;
@@ -53,7 +54,11 @@ fn leader_learns_stored_history_and_shows_it_only_to_the_project() {
     store(&member, Peer::Host(host), 350, STEP_DEFAULT.0, series);
     let telemetry = member.telemetry.clone();
     let queries = QueryService::new(telemetry.clone());
-    member.runtime.spawn(ForecastService { telemetry, queries, step: STEP_DEFAULT }.run());
+    member.runtime.spawn(LeaderTasks::default().run(ForecastService {
+        telemetry,
+        queries,
+        step: STEP_DEFAULT,
+    }));
 
     let get = |path: &str| member.get(path).expect(200).json;
     let busy = eventually(|| Some(get("/vms/busy/forecast")).filter(|it| !it["advice"].is_null()));

@@ -78,7 +78,8 @@ mod long {
     use std::sync::mpsc;
 
     use axum::http::{HeaderMap, StatusCode};
-    use novacron_controlplane::tasks::schedule::{ClusterActions, run_schedules};
+    use novacron_controlplane::tasks::LeaderTasks;
+    use novacron_controlplane::tasks::schedule::ClusterActions;
 
     use super::*;
     use crate::api::fixture::eventually;
@@ -87,7 +88,7 @@ mod long {
     fn refused_webhook_is_signed_and_retried_with_the_same_id() {
         let member = TestMember::start();
         let (cluster, keyring) = (member.cluster.clone(), member.keyring.clone());
-        member.runtime.spawn(run_schedules(ClusterActions {
+        member.runtime.spawn(LeaderTasks::default().run(ClusterActions {
             cluster,
             keyring,
             clock: member.clock,
