@@ -3,6 +3,7 @@
 //! Each check is a pure function from text to violations. The `tidy` integration tests apply them
 //! to the whole tree.
 
+pub mod cycles;
 pub mod markdown;
 
 use std::fmt;

@@ -8,7 +8,8 @@ use std::process::Command;
 use novacron_tidy::{self as tidy, Violation};
 
 /// Crates that must not use I/O, clocks or system randomness.
-const PURE: [(&str, &str); 5] = [
+const PURE: [(&str, &str); 6] = [
+    ("novacron-api", "protocol/api/src/"),
     ("novacron-protocol", "protocol/src/"),
     ("novacron-transport-core", "transport/core/src/"),
     ("novacron-agent-core", "agent/core/src/"),
@@ -74,6 +75,16 @@ fn the_state_machine_imports_only_lower_layers() {
 }
 
 #[test]
+fn modules_form_no_import_cycle() {
+    let found = tidy::cycles::import_cycles(&product_sources());
+    assert!(
+        found.is_empty(),
+        "\n{}",
+        Vec::from_iter(found.iter().map(ToString::to_string)).join("\n")
+    );
+}
+
+#[test]
 fn markdown_links_resolve() {
     let pages = files(workspace(), |path| path.ends_with(".md") && !path.starts_with("findings/"));
     assert!(pages.len() > 20, "only {} pages were found", pages.len());
@@ -110,13 +121,19 @@ fn check_sources(rule: impl Fn(&str, &str) -> Vec<Violation>) {
     check(&sources, rule);
 }
 
-/// Like [`check_sources`], but skips the files of `#[cfg(test)]` modules.
 #[track_caller]
 fn check_product_sources(rule: impl Fn(&str, &str) -> Vec<Violation>) {
-    let sources = files(workspace(), |path| path.ends_with(".rs"));
+    check(&product_sources(), rule);
+}
+
+/// Returns all Rust sources except the files of `#[cfg(test)]` modules.
+fn product_sources() -> Vec<(String, String)> {
+    let mut sources = files(workspace(), |path| path.ends_with(".rs"));
+    assert!(sources.len() > 50, "only {} sources were found", sources.len());
     let of_tests: BTreeSet<String> =
         sources.iter().flat_map(|(path, text)| tidy::test_modules(path, text)).collect();
-    check_sources(|path, text| if of_tests.contains(path) { vec![] } else { rule(path, text) });
+    sources.retain(|(path, _)| !of_tests.contains(path));
+    sources
 }
 
 #[track_caller]
