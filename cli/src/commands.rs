@@ -9,6 +9,7 @@ pub(crate) mod federation;
 pub(crate) mod fixture;
 mod get;
 pub(crate) mod group;
+mod help;
 pub(crate) mod host;
 pub(crate) mod identity;
 pub(crate) mod image;
@@ -204,6 +205,11 @@ enum Command {
         /// Generate completions for this shell
         shell: Shell,
     },
+}
+
+/// Returns the definition of the command line, with its long lists of commands under headings.
+pub(crate) fn definition() -> clap::Command {
+    help::add_headings(CommandLine::command())
 }
 
 impl CommandLine {

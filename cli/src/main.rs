@@ -24,7 +24,7 @@ use std::process::ExitCode;
 use commands::CommandLine;
 
 fn main() -> ExitCode {
-    let line: CommandLine = novacron_manual::parse();
+    let line: CommandLine = novacron_manual::parse_as(commands::definition());
     match line.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

@@ -185,3 +185,17 @@ fn completions_know_the_nouns() {
         assert!(script.contains(word), "{word}");
     }
 }
+
+#[test]
+fn help_lists_every_command_under_one_heading() {
+    let root = definition();
+    for mut command in [root.find_subcommand("vm").unwrap().clone(), root] {
+        let help = command.render_help().to_string();
+        assert!(help.contains("\nDaily work:\n"), "{help}");
+        for name in
+            command.get_subcommands().map(clap::Command::get_name).filter(|name| *name != "help")
+        {
+            assert_eq!(help.matches(&format!("\n  {name}  ")).count(), 1, "{name}");
+        }
+    }
+}

@@ -14,16 +14,22 @@ use clap_complete::Shell;
 /// If the arguments are exactly `--write-manual DIR`, writes man pages to `DIR/man1` and completions
 /// to `DIR/{bash,zsh,fish}`, then exits the process: with status 1 if a file cannot be written.
 pub fn parse<T: Parser>() -> T {
+    parse_as(T::command())
+}
+
+/// Like [`parse`], for a `command` that was derived from `T` and then adjusted.
+pub fn parse_as<T: Parser>(mut command: Command) -> T {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     match &arguments[..] {
         [option, dir] if option == "--write-manual" => {
-            if let Err(error) = write(T::command(), Path::new(dir)) {
+            if let Err(error) = write(command, Path::new(dir)) {
                 eprintln!("error: cannot write the manual to {}: {error}", dir.display());
                 process::exit(1);
             }
             process::exit(0)
         }
-        _ => T::parse(),
+        _ => T::from_arg_matches_mut(&mut command.get_matches_mut())
+            .unwrap_or_else(|error| error.format(&mut command).exit()),
     }
 }
 
