@@ -61,7 +61,7 @@ impl Context {
     fn parse(path: &Path, text: &str, endpoints: &[Endpoint]) -> CliResult<Self> {
         let refuse = |why: String| {
             CliError::new(format!("{} is not a context file: {why}", path.display()))
-                .hint("`novacron context add` creates a context file")
+                .hint("`novacron context create` creates a context file")
         };
         let file: ContextFile =
             toml::from_str(text).map_err(|error| refuse(error.message().to_owned()))?;
@@ -136,7 +136,7 @@ pub(crate) fn unwritable(path: &Path, error: &io::Error) -> CliError {
 fn missing(path: &Path) -> CliError {
     CliError::new(format!("there is no context file at {}", path.display())).hint(
         "copy the admin.toml written by `novacron-controlplane init` to that path, run \
-         `novacron context add`, or select a file with --config or NOVACRON_CONFIG",
+         `novacron context create`, or select a file with --config or NOVACRON_CONFIG",
     )
 }
 

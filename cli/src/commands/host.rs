@@ -100,7 +100,8 @@ pub(crate) enum HostCommand {
         options: drain::DrainOptions,
     },
     /// Remove an empty host and revoke its agent's certificate
-    Remove {
+    #[command(alias = "remove")]
+    Delete {
         /// Name or ID of the host
         host: String,
         /// Remove a permanently lost host that still has VMs. HA VMs restart elsewhere; other VMs
@@ -156,7 +157,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             let which = if all { "all its running VMs" } else { "its HA VMs" };
             report(host, &format!("down; {which} start elsewhere"))
         }
-        HostCommand::Remove { host, lost } => {
+        HostCommand::Delete { host, lost } => {
             let host = resolve::find::<HostView>(client, &host)?;
             let query = if lost { "?lost=true" } else { "" };
             client.delete(&format!("/hosts/{}{query}", host.view.meta.id))?;

@@ -23,6 +23,11 @@ use crate::resolve;
 pub(crate) enum MemberCommand {
     /// List control-plane members, with recommended actions
     List,
+    /// Show a member
+    Show {
+        /// Name or ID of the member
+        member: String,
+    },
     /// Query each member for its health and replication lag
     ///
     /// Exits with status 1 if a member is unreachable, has no leader or lags far behind.
@@ -37,7 +42,8 @@ pub(crate) enum MemberCommand {
     ///
     /// Its identity is revoked permanently. The request is rejected if the cluster would lose
     /// quorum.
-    Remove {
+    #[command(alias = "remove")]
+    Delete {
         /// Number or name of the member
         member: String,
     },
@@ -60,10 +66,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(invocation: &Invocation, command: MemberCommand) -> CliResult {
     match command {
+        MemberCommand::Show { member } => {
+            resource::show_fields(invocation, "member", "members", &member)
+        }
         MemberCommand::List => resource::list(invocation, "", list),
         MemberCommand::Health => health::run(invocation),
         MemberCommand::Add(options) => add::run(invocation, &options),
-        MemberCommand::Remove { member } => remove(invocation, &member),
+        MemberCommand::Delete { member } => remove(invocation, &member),
         MemberCommand::Transfer { member } => transfer(invocation, member.as_deref()),
         MemberCommand::Autopilot(options) => autopilot::run(invocation, &options),
     }

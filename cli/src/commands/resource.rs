@@ -9,9 +9,11 @@ use novacron_api::resource::{KindInfo, ResourceVerb};
 use novacron_client::{Client, ClientError, JsonResponse, encode};
 use novacron_protocol::Labels;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
+use crate::output::yaml;
 use crate::resolve::{self, AnyResource, ResourceView};
 use crate::sanitize;
 use crate::wait::{self, Detach};
@@ -43,6 +45,17 @@ pub(crate) struct DeleteArgs {
     name: String,
     #[command(flatten)]
     detach: Detach,
+}
+
+/// Prints all fields of a resource whose kind has no layout of its own.
+pub(super) fn show_fields(
+    invocation: &Invocation,
+    noun: &str,
+    plural: &str,
+    reference: &str,
+) -> CliResult {
+    let found = resolve::find_in::<Value>(invocation.client()?, noun, plural, reference)?.value;
+    invocation.output.show(&found, || Ok(yaml::to_yaml(&found)))
 }
 
 pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> CliResult {

@@ -199,3 +199,44 @@ fn help_lists_every_command_under_one_heading() {
         }
     }
 }
+
+#[test]
+fn all_kinds_use_the_same_verbs_and_short_flags() {
+    let mut pending = vec![(String::new(), definition())];
+    while let Some((parent, command)) = pending.pop() {
+        let path = format!("{parent} {}", command.get_name());
+        assert!(
+            !["update", "set", "remove", "get"].contains(&command.get_name())
+                || parent == " novacron",
+            "{path}"
+        );
+        for argument in command.get_arguments() {
+            if let Some(long @ ("label" | "file")) = argument.get_long() {
+                assert_eq!(argument.get_short(), long.chars().next(), "{path} --{long}");
+            }
+        }
+        pending.extend(command.get_subcommands().map(|sub| (path.clone(), sub.clone())));
+    }
+}
+
+#[test]
+fn earlier_spellings_still_parse() {
+    for line in [
+        "role update support --allow read:vms",
+        "secret update db -f value",
+        "rebalance set --parallel 2",
+        "peer add west --projects shop",
+        "peer set west --role viewer",
+        "peer remove west",
+        "host remove h1",
+        "member remove m1",
+        "token revoke 01",
+        "api-token revoke ci",
+        "context add prod",
+        "project edit shop --vcpus 4",
+        "repository edit vault --allow shop",
+    ] {
+        let words = ["novacron"].into_iter().chain(line.split_whitespace());
+        assert!(CommandLine::try_parse_from(words).is_ok(), "{line}");
+    }
+}

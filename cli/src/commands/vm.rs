@@ -363,7 +363,7 @@ pub(crate) struct VmFilter {
                                 "stopping", "failed", "deleting", "unknown"])]
     state: Option<String>,
     /// List only VMs with this label (repeatable)
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
+    #[arg(short = 'l', long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
 }
 

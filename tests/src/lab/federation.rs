@@ -27,7 +27,7 @@ use crate::wait;
 pub const EAST: &str = "east";
 /// Name of the second cluster, and of the peer that represents it in the first.
 pub const WEST: &str = "west";
-/// What the clusters allow each other, as options of `peer token` and `peer add`.
+/// What the clusters allow each other, as options of `peer token` and `peer create`.
 pub const GRANT: &str = "--projects default --accept-migrations";
 
 /// Size of both clusters, and the link between them.

@@ -19,7 +19,7 @@ use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::output::{self, age};
 use crate::{prompt, resolve};
 
-/// Additional time for `peer add`, in which the member tries each address in the token.
+/// Additional time for `peer create`, in which the member tries each address in the token.
 const ADD_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Subcommand)]
@@ -39,8 +39,9 @@ pub(crate) enum ManageCommand {
     },
     /// Peer with the cluster that created a token, in both directions
     #[command(after_help = "Examples:
-  novacron peer add east --projects shop,blog     # asks for the token")]
-    Add {
+  novacron peer create east --projects shop,blog     # asks for the token")]
+    #[command(alias = "add")]
+    Create {
         /// Name that this cluster will use for the peer
         name: Name,
         /// Token from `novacron peer token` in the other cluster [default: ask for it]
@@ -56,7 +57,8 @@ pub(crate) enum ManageCommand {
         peer: String,
     },
     /// Change what a peer may do in this cluster
-    Set {
+    #[command(alias = "set")]
+    Edit {
         /// Name or cluster ID of the peer
         peer: String,
         /// Replace the projects in which the peer may act; without a value, allow none
@@ -70,7 +72,8 @@ pub(crate) enum ManageCommand {
         accept_migrations: Option<bool>,
     },
     /// Stop trusting a peer, and close its sessions
-    Remove {
+    #[command(alias = "remove")]
+    Delete {
         /// Name or cluster ID of the peer
         peer: String,
         /// Remove the peer even if there is unfinished work with it
@@ -109,7 +112,7 @@ pub(super) fn run(invocation: &Invocation, command: ManageCommand) -> CliResult 
                 client.post::<CreatedToken>("/peer-tokens", &ResourceManifest::new(name, spec))?;
             invocation.output.print(&created.value, format!("{}\n", created.view.token))
         }
-        ManageCommand::Add { name, token, grant } => {
+        ManageCommand::Create { name, token, grant } => {
             let GrantArgs { projects, role, accept_migrations } = grant;
             let token = token.map_or_else(|| prompt::secret("Peer token"), Ok)?;
             let projects = BTreeSet::from_iter(projects);
@@ -127,7 +130,7 @@ pub(super) fn run(invocation: &Invocation, command: ManageCommand) -> CliResult 
             let peer = resolve::find::<PeerView>(client, &peer)?;
             invocation.output.print(&peer.value, show(invocation, &peer.view))
         }
-        ManageCommand::Set { peer, projects, role, accept_migrations } => {
+        ManageCommand::Edit { peer, projects, role, accept_migrations } => {
             let PeerView { meta, spec, .. } = resolve::find::<PeerView>(client, &peer)?.view;
             let spec = PeerGrant {
                 projects: projects.map_or(spec.projects, BTreeSet::from_iter),
@@ -139,7 +142,7 @@ pub(super) fn run(invocation: &Invocation, command: ManageCommand) -> CliResult 
             let updated = client.execute(&request)?.json::<PeerView>()?;
             invocation.output.print(&updated.value, format!("peer {} is updated\n", manifest.name))
         }
-        ManageCommand::Remove { peer, force } => {
+        ManageCommand::Delete { peer, force } => {
             let peer = resolve::find::<PeerView>(client, &peer)?;
             client.delete(&format!("/peers/{}?force={force}", peer.view.meta.id))?;
             output::note("remove this cluster from the peer's list too");

@@ -44,7 +44,8 @@ pub(crate) enum RecoveryCommand {
         settings: PlanSettings,
     },
     /// Replace the VMs or the mappings of a plan; a VM that leaves it loses its replica
-    Set {
+    #[command(alias = "set")]
+    Edit {
         #[command(flatten)]
         plan: PlanArg,
         #[command(flatten)]
@@ -131,7 +132,7 @@ pub(crate) fn run(invocation: &Invocation, command: RecoveryCommand) -> CliResul
             let spec = RecoveryPlanSpec { peer, vms, mappings: mappings.mappings() };
             client.post("/recovery-plans", &json!({ "name": name, "spec": spec }))?
         }
-        RecoveryCommand::Set { plan, settings } => set(client, &find(&plan)?, settings)?,
+        RecoveryCommand::Edit { plan, settings } => set(client, &find(&plan)?, settings)?,
         RecoveryCommand::Sync { plan, wait } => {
             let plan = client.post_empty(&action(&plan, "sync")?)?;
             wait.until(client, plan, |plan| Ok(plan.state == RecoveryState::Ready))?

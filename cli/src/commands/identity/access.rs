@@ -28,7 +28,8 @@ pub(crate) enum RoleCommand {
 `novacron role show admin` lists all permissions.")]
     Create(RoleArgs),
     /// Replace the permissions of a custom role
-    Update(RoleArgs),
+    #[command(alias = "update")]
+    Edit(RoleArgs),
     /// List the built-in and custom roles
     List,
     /// Show the permissions of a role
@@ -79,6 +80,11 @@ pub(crate) enum BindingCommand {
         /// List the bindings of all projects
         #[arg(short = 'A', long)]
         all_projects: bool,
+    },
+    /// Show a binding
+    Show {
+        /// Name or ID of the binding
+        binding: String,
     },
     /// Delete a binding, which revokes its role
     Delete {
@@ -135,7 +141,7 @@ pub(crate) fn run_role(invocation: &Invocation, command: RoleCommand) -> CliResu
             let role: JsonResponse<ListedRole> = invocation.client()?.post("/roles", &manifest)?;
             invocation.output.print(&role.value, format!("role {} is created\n", manifest.name))
         }
-        RoleCommand::Update(RoleArgs { name, allow }) => {
+        RoleCommand::Edit(RoleArgs { name, allow }) => {
             let client = invocation.client()?;
             let meta = resolve::find::<ListedRole>(client, name.as_str())?.view.meta;
             let spec = RoleInput { rules: allow };
@@ -163,6 +169,9 @@ pub(crate) fn run_binding(invocation: &Invocation, command: BindingCommand) -> C
                 invocation.client()?.post("/bindings", &manifest)?;
             let text = format!("binding {} is created ({})\n", manifest.name, scope(&created.view));
             invocation.output.print(&created.value, text)
+        }
+        BindingCommand::Show { binding } => {
+            resource::show_fields(invocation, "binding", "bindings", &binding)
         }
         BindingCommand::List { all_projects } => {
             let query = if all_projects { "?all_projects=true" } else { "" };

@@ -41,7 +41,8 @@ If --project or the context selects a project, the token is limited to that proj
     /// List API tokens without their secrets
     List(UserFilter),
     /// Revoke an API token
-    Revoke {
+    #[command(alias = "revoke")]
+    Delete {
         /// Name or ID of the token
         token: String,
         /// Look the name up among this user's tokens instead of yours
@@ -67,7 +68,7 @@ pub(crate) fn run(invocation: &Invocation, command: ApiTokenCommand) -> CliResul
             let tokens = client.list::<ApiTokenView>(&format!("/api-tokens{}", filter.query()))?;
             invocation.output.show(&tokens.value, || Ok(list(invocation, &tokens.view)))
         }
-        ApiTokenCommand::Revoke { token, user } => {
+        ApiTokenCommand::Delete { token, user } => {
             let query = resource::query(user.as_ref().map(|user| ("user", user.as_str())));
             client.delete(&format!("/api-tokens/{}{query}", encode(&token)))?;
             invocation.output.print(&json!({}), format!("API token {token} is revoked\n"))

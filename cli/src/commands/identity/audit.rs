@@ -40,7 +40,7 @@ Shows all records that you may read, unless a project is selected.")]
     /// Check each member's audit log for edited, removed or reordered records
     Verify {
         /// Check this exported file instead, without contacting the cluster
-        #[arg(long)]
+        #[arg(short, long)]
         file: Option<PathBuf>,
         /// Require the file to end with the record that has this hash
         #[arg(long, value_name = "HASH", requires = "file")]

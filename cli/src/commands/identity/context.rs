@@ -21,10 +21,11 @@ use crate::output::table::{Cell, Table};
 pub(crate) enum ContextCommand {
     /// Add a context without credentials; --project sets its project
     #[command(after_help = "Examples:
-  novacron context add prod https://m1:7411 https://m2:7411 --ca-file ca.pem --project web
-  novacron context add personal      # for the same cluster as the current context
+  novacron context create prod https://m1:7411 https://m2:7411 --ca-file ca.pem --project web
+  novacron context create personal      # for the same cluster as the current context
   novacron --context personal login")]
-    Add {
+    #[command(alias = "add")]
+    Create {
         /// Name of the context
         name: Name,
         /// API endpoints of the cluster [default: the endpoints and CA of the current context]
@@ -65,7 +66,7 @@ pub(crate) enum ContextCommand {
 
 pub(crate) fn run(invocation: &Invocation, command: ContextCommand) -> CliResult {
     let (name, outcome) = match command {
-        ContextCommand::Add { name, urls, ca_file } => {
+        ContextCommand::Create { name, urls, ca_file } => {
             NamedContexts::locate()?
                 .create(&name, &new_file(invocation, urls, ca_file.as_deref())?)?;
             (name, "added")
@@ -74,7 +75,7 @@ pub(crate) fn run(invocation: &Invocation, command: ContextCommand) -> CliResult
             if Context::load(&file, &[])?.refresh_at.is_some() {
                 let cause =
                     format!("cannot import {}: contexts cannot share a login", file.display());
-                return Err(CliError::new(cause).hint("use `novacron context add`, and log in"));
+                return Err(CliError::new(cause).hint("use `novacron context create`, and log in"));
             }
             NamedContexts::locate()?.create(&name, &read(&file)?)?;
             (name, "added")
@@ -157,7 +158,7 @@ fn list(invocation: &Invocation, contexts: &NamedContexts) -> CliResult {
             "project": context.project, "credential": credential,
         }));
     }
-    let when_empty = "no contexts; create one with `novacron context add`";
+    let when_empty = "no contexts; create one with `novacron context create`";
     invocation
         .output
         .show(&Value::Array(items), || Ok(invocation.output.table_or(&table, when_empty)))

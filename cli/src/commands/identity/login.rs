@@ -46,7 +46,7 @@ pub(crate) fn login(invocation: &Invocation, args: LoginArgs) -> CliResult {
         let cause =
             format!("cannot log in: that would replace the API token in {}", path.display());
         return Err(CliError::new(cause)
-            .hint("make another context with `novacron context add NAME`, or use --force"));
+            .hint("make another context with `novacron context create NAME`, or use --force"));
     }
     fs::set_permissions(&path, Permissions::from_mode(0o600))
         .map_err(|error| context::unwritable(&path, &error))?;
@@ -69,7 +69,7 @@ pub(crate) fn logout(invocation: &Invocation) -> CliResult {
     let context = invocation.context()?;
     if context.has_api_token() {
         return Err(CliError::new("cannot log out: the context holds an API token, not a login")
-            .hint("revoke the token with `novacron api-token revoke`"));
+            .hint("revoke the token with `novacron api-token delete`"));
     }
     if context.token.is_some() {
         end_login(invocation.client()?)?;

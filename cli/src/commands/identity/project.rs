@@ -27,7 +27,7 @@ pub(crate) enum ProjectCommand {
     },
     /// Create a project
     #[command(after_help = "Examples:
-  novacron project create shop --vms 20 --vcpus 64 --memory 256GiB --disk 2TiB")]
+  novacron project create shop --vms 20 --cpus 64 --memory 256GiB --disk 2TiB")]
     Create {
         /// Name for the project: lower-case letters, digits and inner hyphens
         name: Name,
@@ -61,7 +61,7 @@ pub(crate) struct ProjectSettings {
     #[arg(long, value_name = "COUNT|none")]
     vms: Option<OptionalLimit<u32>>,
     /// Limit the vCPUs of all VMs
-    #[arg(long, value_name = "COUNT|none")]
+    #[arg(long = "cpus", alias = "vcpus", value_name = "COUNT|none")]
     vcpus: Option<OptionalLimit<u32>>,
     /// Limit the memory of all VMs
     #[arg(long, value_name = "SIZE|none")]

@@ -26,9 +26,15 @@ pub(crate) enum SecretCommand {
   novacron vm create web1 --image debian --user-data-secret web-init")]
     Create(SecretArgs),
     /// Replace a secret's value; existing VMs keep their copy of the old one
-    Update(SecretArgs),
+    #[command(alias = "update")]
+    Edit(SecretArgs),
     /// List secrets, without their values
     List,
+    /// Show a secret, without its value
+    Show {
+        /// Name or ID of the secret
+        secret: String,
+    },
     /// Print a secret's value, and record the access in the audit log
     Reveal {
         /// Name or ID of the secret
@@ -58,13 +64,16 @@ pub(crate) fn run(invocation: &Invocation, command: SecretCommand) -> CliResult 
             let created = client.post::<SecretView>("/secrets", &body)?;
             invocation.output.print(&created.value, format!("secret {name} is created\n"))
         }
-        SecretCommand::Update(SecretArgs { name, file }) => {
+        SecretCommand::Edit(SecretArgs { name, file }) => {
             let (spec, path) = (read_value(&file)?, format!("/secrets/{name}"));
             let old = client.get::<SecretView>(&path)?.view.meta;
             let body = json!({ "name": old.name, "labels": old.labels, "spec": spec });
             let response = client.execute(&ApiRequest::replace(&path, &body, old.etag))?;
             let updated = response.json::<SecretView>()?;
             invocation.output.print(&updated.value, format!("secret {name} is updated\n"))
+        }
+        SecretCommand::Show { secret } => {
+            resource::show_fields(invocation, "secret", "secrets", &secret)
         }
         SecretCommand::List => resource::list(invocation, "", list),
         SecretCommand::Reveal { secret } => {

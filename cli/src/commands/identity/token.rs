@@ -43,7 +43,8 @@ pub(crate) enum TokenCommand {
     /// List join tokens without their secrets
     List,
     /// Revoke a join token; nodes that already joined are not affected
-    Revoke {
+    #[command(alias = "revoke")]
+    Delete {
         /// ID or ID prefix of the token
         token: String,
     },
@@ -81,7 +82,7 @@ pub(crate) fn run(invocation: &Invocation, command: TokenCommand) -> CliResult {
             invocation.output.print(&created.value, format!("{}\n", created.view.text))
         }
         TokenCommand::List => resource::list(invocation, "", list),
-        TokenCommand::Revoke { token } => {
+        TokenCommand::Delete { token } => {
             let token = resolve::find::<TokenView>(client, &token)?;
             client.delete(&format!("/tokens/{}", token.view.meta.id))?;
             invocation

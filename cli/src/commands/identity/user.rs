@@ -38,6 +38,11 @@ pub(crate) enum UserCommand {
     },
     /// List users
     List,
+    /// Show a user
+    Show {
+        /// Name or ID of the user
+        user: String,
+    },
     /// Change a user's cluster role or groups
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Edit {
@@ -127,6 +132,7 @@ pub(crate) fn run(invocation: &Invocation, command: UserCommand) -> CliResult {
                 created.view.token.unwrap_or_else(|| format!("user {} is created", request.name));
             invocation.output.print(&created.value, text + "\n")
         }
+        UserCommand::Show { user } => resource::show_fields(invocation, "user", "users", &user),
         UserCommand::List => resource::list(invocation, "", list),
         UserCommand::Edit { user, role, no_role, add_group, remove_group } => {
             update(invocation, &user, "updated", |spec| {

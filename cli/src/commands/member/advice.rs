@@ -16,7 +16,7 @@ pub(super) fn on_members(members: &[MemberView]) -> Vec<String> {
             MemberRole::Joining | MemberRole::Learner if member.unreachable_since.is_some() => {
                 advice.push(format!(
                     "{name} has joined but is unreachable: start novacron-controlplane on it, \
-                     or run `novacron member remove {name}`."
+                     or run `novacron member delete {name}`."
                 ));
             }
             MemberRole::Leaving => advice.push(format!(
@@ -118,7 +118,7 @@ mod tests {
         ];
         insta::assert_snapshot!(advice.concat().join("\n"), @r"
         m2 is unreachable. Restart the member, or replace it with `novacron member add --replace m2`.
-        m3 has joined but is unreachable: start novacron-controlplane on it, or run `novacron member remove m3`.
+        m3 has joined but is unreachable: start novacron-controlplane on it, or run `novacron member delete m3`.
         m4 is leaving and will be removed once the other members have a quorum without it.
         1 voter(s) tolerate 0 failure(s); add 2 more to tolerate 1: `novacron member add`.
         4 voter(s) tolerate 1 failure(s); add 1 more to tolerate 2: `novacron member add`.

@@ -36,6 +36,11 @@ pub(crate) enum SecurityGroupCommand {
     },
     /// List security groups with their rules
     List(ProjectScope),
+    /// Show a security group
+    Show {
+        /// Name or ID of the security group
+        group: String,
+    },
     /// Add rules to a security group; the first egress rule blocks other outgoing connections
     Allow(ChangeArgs),
     /// Remove rules from a security group; established connections stay open
@@ -77,6 +82,9 @@ pub(crate) fn run(invocation: &Invocation, command: SecurityGroupCommand) -> Cli
             let spec = SecurityGroupSpec { selector, ingress: rules.ingress, egress };
             let body = json!({ "name": name, "spec": spec });
             report(invocation, &invocation.client()?.post("/security-groups", &body)?, "created")
+        }
+        SecurityGroupCommand::Show { group } => {
+            resource::show_fields(invocation, "security group", "security-groups", &group)
         }
         SecurityGroupCommand::List(scope) => resource::list_in(invocation, scope, "", table),
         SecurityGroupCommand::Allow(args) => change(invocation, args, |rules, rule| {

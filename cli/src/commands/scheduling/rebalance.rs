@@ -32,7 +32,8 @@ pub(crate) enum RebalanceCommand {
     /// Drop the migrations that have not started yet
     Cancel,
     /// Change the given settings
-    Set(SettingsArgs),
+    #[command(alias = "set")]
+    Edit(SettingsArgs),
 }
 
 #[derive(Debug, Args)]
@@ -104,7 +105,7 @@ pub(crate) fn run(invocation: &Invocation, command: RebalanceCommand) -> CliResu
         RebalanceCommand::Apply { detach } => return apply(invocation, detach),
         RebalanceCommand::Status => client.get("/rebalancer")?,
         RebalanceCommand::Cancel => client.post_empty("/rebalancer/cancel")?,
-        RebalanceCommand::Set(args) => {
+        RebalanceCommand::Edit(args) => {
             let old = client.get::<RebalancerView>("/rebalancer")?.view.settings;
             client.put("/rebalancer", &args.applied_to(old))?
         }

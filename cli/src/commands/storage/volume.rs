@@ -22,6 +22,11 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         scope: resource::ProjectScope,
     },
+    /// Show a volume
+    Show {
+        /// Name or ID of the volume
+        volume: String,
+    },
     /// Create an empty volume
     #[command(after_help = "Examples:
   novacron volume create pgdata --size 40GiB --host h1
@@ -62,6 +67,9 @@ pub(crate) enum VolumeCommand {
 pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> CliResult {
     let client = invocation.client()?;
     let (volume, outcome) = match command {
+        VolumeCommand::Show { volume } => {
+            return resource::show_fields(invocation, "volume", "volumes", &volume);
+        }
         VolumeCommand::List { host, scope } => {
             let query = resource::query(host.as_deref().map(|host| ("host", host)));
             return resource::list_in(invocation, scope, &query, list);

@@ -65,7 +65,7 @@ pub(crate) struct CreateVmArgs {
     #[arg(long, value_name = "POOL")]
     pool: Option<Name>,
     /// Add a label to the VM (repeatable)
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
+    #[arg(short = 'l', long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
     /// Place the VM only on a host with this label (repeatable)
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]

@@ -180,7 +180,7 @@ pub fn hosts(hosts: &[HostView]) -> Vec<Finding> {
         findings.push(Finding::fail(
             "hosts",
             text,
-            Some("restart the hosts, or remove them with `novacron host remove NAME --lost`"),
+            Some("restart the hosts, or remove them with `novacron host delete NAME --lost`"),
         ));
     }
     if !unreachable.is_empty() {

@@ -52,7 +52,7 @@ struct SettingsArgs {
     #[arg(long)]
     default: bool,
     /// Allow only these projects
-    #[arg(long, value_name = "PROJECT", value_delimiter = ',')]
+    #[arg(long = "allow-project", alias = "allow", value_name = "PROJECT", value_delimiter = ',')]
     allow: Vec<Name>,
     /// Run maintenance on this host, because the members cannot reach the repository
     #[arg(long)]

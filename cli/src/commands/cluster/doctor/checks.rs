@@ -214,7 +214,7 @@ mod tests {
         warn  hosts     no host has joined
                         hint: `novacron token create --role host`, then `novacron-agent join` on the host
         fail  hosts     1 of 3 hosts are down: h1
-                        hint: restart the hosts, or remove them with `novacron host remove NAME --lost`
+                        hint: restart the hosts, or remove them with `novacron host delete NAME --lost`
         warn  hosts     2 of 3 hosts are unreachable: h2 (disconnected), h3 (joining); their VMs may still be running
                         hint: check that novacron-agent is running and can reach the members over UDP; if a host is definitely powered off, run `novacron host confirm-down NAME`
         warn  hosts     every host is cordoned, so new VMs cannot be placed

@@ -113,7 +113,7 @@ async fn member_releases(
         let (id, request) = (member.meta.id, NodeRequest { upgrade, action: NodeAction::Report });
         let report = service.ask(Peer::Member(id), request).await.ok_or_else(|| {
             ApiError::new(ProblemCode::Conflict, format!("cannot upgrade: {member} is unreachable"))
-                .hint("start it, or remove it with `novacron member remove`")
+                .hint("start it, or remove it with `novacron member delete`")
         })?;
         releases.push(MemberRelease {
             id,

@@ -58,7 +58,7 @@ impl State {
         if !self.peer_cluster(cluster).is_some_and(|peer| peer.spec.accept_migrations) {
             return Err(conflict!(
                 "the peer does not accept migrations from this cluster; its administrator can \
-                 allow them with `novacron peer set --accept-migrations`"
+                 allow them with `novacron peer edit --accept-migrations`"
             ));
         }
         self.check_peer_spec(cluster, project, spec)
