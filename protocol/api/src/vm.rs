@@ -7,7 +7,7 @@ use novacron_protocol::federation::migration::ClusterMigrationView;
 use novacron_protocol::network::status::PortView;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::vm::{PlatformPin, TargetState, VmSpec, VmState, VmStatus};
-use novacron_protocol::{HostRef, Labels, Name, UtcTime, VmId};
+use novacron_protocol::{ByteCount, HostRef, Labels, Name, UtcTime, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::migration::MigrationView;
@@ -117,6 +117,12 @@ pub struct VmView {
     /// Why a change could not be applied to the running guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_reason: Option<String>,
+    /// Name of the image in `spec.image`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_name: Option<Name>,
+    /// Size of the root disk: `spec.disk`, or else that of the image's disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_size: Option<ByteCount>,
     /// The operation in progress on the VM, if any.
     pub operation: Option<OperationRef>,
     /// The activities of the VM, such as `migrating` or `being-cloned`.

@@ -85,7 +85,7 @@ pub(super) fn list(invocation: &Invocation, vms: &[VmView]) -> String {
             Cell::or_dash(vm.addresses.first()),
             Cell::new(vm.spec.cpus),
             Cell::new(vm.spec.memory),
-            Cell::or_dash(vm.spec.disk),
+            Cell::or_dash(vm.spec.disk.or(vm.disk_size)),
             Cell::new(age::since(vm.meta.created_at, invocation.now)),
             Cell::dim(id),
         ]);
@@ -105,9 +105,10 @@ fn guest_summary(guest: &GuestIdentity) -> Option<String> {
 
 pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) -> String {
     let mut fields = Fields::default();
-    let (image, disk) = match vm.spec.image {
-        None => ("none (boots from its own disks)".to_owned(), "-"),
-        Some(id) => (id.to_string(), "image size"),
+    let image = match (&vm.image_name, vm.spec.image) {
+        (Some(name), _) => name.to_string(),
+        (None, Some(id)) => id.to_string(),
+        (None, None) => "none (boots from its own disks)".to_owned(),
     };
     let seen = match &vm.observed {
         ObservedView::Absent => "not defined on any host".to_owned(),
@@ -124,7 +125,7 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         None => size,
     };
     let root =
-        in_pool(vm.spec.disk.map_or(disk.to_owned(), |it| it.to_string()), &vm.spec.root.pool);
+        vm.spec.disk.or(vm.disk_size).map(|size| in_pool(size.to_string(), &vm.spec.root.pool));
     let disks =
         vm.spec.disks.iter().map(|it| in_pool(format!("{} {}", it.name, it.size), &it.pool));
     let disks: Vec<String> = disks.collect();
@@ -139,7 +140,7 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("host", Cell::or_dash(host(vm)))
         .push("cpus", Cell::new(with_maximum(vm.spec.cpus, vm.spec.cpus_max)))
         .push("memory", Cell::new(with_maximum(vm.spec.memory, vm.spec.memory_max)))
-        .push("disk", Cell::new(root))
+        .push("disk", Cell::or_dash(root))
         .push("data disks", Cell::or_dash(Some(disks.join(", "))))
         .push("image", Cell::new(image))
         .push("network", Cell::or_dash(networks(vm)))
@@ -372,6 +373,8 @@ mod tests {
             "spec": { "cpus": 2, "memory": 536_870_912_u64, "memory_max": 1_u64 << 30, "image": "ab".repeat(32), "labels": { "tier": "web" },
                 "networks": [{ "bridge": "br0", "vlan": 12, "mac": "52:54:00:12:34:56" }] },
             "target": "running",
+            "image_name": "debian",
+            "disk_size": 3_u64 << 30,
             "host": host_ref,
             "observed": { "kind": "known", "state": "failed", "at": "2026-11-21T08:39:01.000Z", "reason": "no space left" },
             "state": state,
@@ -401,9 +404,9 @@ mod tests {
         let mut vms = [vm("web1", "running", Some("h1"), 1), vm("db", "pending", None, 2)];
         vms[0].addresses = vec![[192, 0, 2, 1].into()];
         insta::assert_snapshot!(list(&invocation(), &vms), @r"
-        NAME  STATE    HOST  ADDRESS    CPUS   MEMORY  DISK  AGE  ID
-        web1  running  h1    192.0.2.1     2  512 MiB     -   3m  0192ab01
-        db    pending  -     -             2  512 MiB     -   3m  0192ab02
+        NAME  STATE    HOST  ADDRESS    CPUS   MEMORY   DISK  AGE  ID
+        web1  running  h1    192.0.2.1     2  512 MiB  3 GiB   3m  0192ab01
+        db    pending  -     -             2  512 MiB  3 GiB   3m  0192ab02
         ");
     }
 
@@ -421,9 +424,9 @@ mod tests {
         host:         h1
         cpus:         2
         memory:       512 MiB (hotplug up to 1 GiB)
-        disk:         image size
+        disk:         3 GiB
         data disks:   -
-        image:        abababababababababababababababababababababababababababababababab
+        image:        debian
         network:      br0 VLAN 12 52:54:00:12:34:56
         guest:        www, Debian, 192.0.2.1
         labels:       tier=web

@@ -61,6 +61,8 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         needs_restart: vm.needs_restart(),
         restart_reason: Some(vm.restart_reason().to_owned()).filter(|reason| !reason.is_empty()),
         observed: observed_view(observed),
+        image_name: vm.spec.image.and_then(|id| Some(state.image(id)?.meta.name.clone())),
+        disk_size: vm.spec.disk.or_else(|| Some(vm.status.boot.as_ref()?.disk()?.virtual_size)),
         operation: operation
             .map(|open| OperationRef { id: open.meta.id, kind: open.spec.kind.to_string() }),
         activities: activities.iter().map(ToString::to_string).collect(),
