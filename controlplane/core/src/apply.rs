@@ -16,6 +16,7 @@ mod member;
 mod network;
 mod operation;
 mod pool;
+mod references;
 mod scheduling;
 mod token;
 mod transaction;

@@ -19,6 +19,7 @@ mod policy;
 mod pool;
 mod project;
 mod recovery;
+pub mod references;
 mod repository;
 mod reservation;
 mod schedule;

@@ -1,7 +1,6 @@
 //! Applies image commands. Raft replicates only image metadata; each control-plane member keeps the
 //! image data in its blob store.
 
-use novacron_protocol::vm::{TargetState, VmSpec};
 use novacron_protocol::{ImageId, Labels, MemberId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
@@ -10,7 +9,6 @@ use crate::command::NewImage;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::image::{Image, ImageSpec};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
-use crate::resources::vm::Vm;
 use crate::store::Manifest;
 
 /// Label that protects an image from deletion because the root disk of a retained replica is an
@@ -28,23 +26,9 @@ impl Lifecycle for ImageSpec {
 
     fn delete(tx: &mut Transaction<'_>, image: &Image) -> ApplyResult {
         let id = image.meta.id;
-        let uses = |spec: &VmSpec| {
-            spec.image == Some(id) || spec.cdroms.iter().any(|drive| drive.image == Some(id))
-        };
-        if let Some(group) = tx.resources.instance_groups.iter().find(|it| uses(&it.spec.template))
-        {
-            return Err(conflict!("{group} uses {image}"));
-        }
-        if let Some(plan) = tx.recovery_plans().find(|plan| plan.status.specs().any(uses)) {
-            return Err(conflict!("{plan} uses {image}"));
-        }
         let packages = tx.open_upgrade().into_iter().flat_map(|it| &it.request.packages);
         if packages.filter_map(|package| package.image).any(|image| image == id) {
             return Err(conflict!("the upgrade in progress uses {image}"));
-        }
-        let has_data = |vm: &&Vm| vm.status.target != TargetState::Absent || vm.status.keeps_disks;
-        if let Some(vm) = tx.vms().filter(has_data).find(|vm| uses(&vm.spec)) {
-            return Err(conflict!("{vm} uses {image}"));
         }
         if image.meta.labels.value(RETAINED_REPLICA).is_some() {
             return Err(conflict!(

@@ -12,7 +12,8 @@ use crate::store::{Manifest, Metadata, Object};
 /// methods only change the stored resource and emit an event.
 ///
 /// Before `update` or `delete` is called, the caller checks that the resource exists and has the
-/// version that the command expects.
+/// version that the command expects. Before `delete`, it also checks that no
+/// [reference](crate::state::references) protects the resource.
 pub(crate) trait Lifecycle: Kind {
     /// If set, `Create`, `Update` and `Delete` commands for this resource kind are rejected with
     /// this message.
@@ -96,6 +97,7 @@ impl Transaction<'_> {
 
     fn run_delete<S: Lifecycle>(&mut self, object: &Object<S>) -> ApplyResult {
         check_supported::<S>()?;
+        self.check_unused(object)?;
         S::delete(self, object)
     }
 }

@@ -86,20 +86,9 @@ impl Transaction<'_> {
     /// Names something that still needs `pool`.
     fn describe_pool_use(&self, pool: &StoragePool) -> Option<String> {
         let (name, status) = (Some(&pool.meta.name), &pool.status);
-        if let Some(vm) = status.vms.keys().find_map(|id| self.vm(*id)) {
-            return Some(format!("{} VM(s) have disks in it, such as {vm}", status.vms.len()));
-        }
         let uses = |spec: &VmSpec| {
             spec.root.pool.as_ref() == name || spec.disks.iter().any(|it| it.pool.as_ref() == name)
         };
-        if let Some(group) =
-            self.resources.instance_groups.iter().find(|it| uses(&it.spec.template))
-        {
-            return Some(format!("the template of {group} uses it"));
-        }
-        if let Some(plan) = self.recovery_plans().find(|plan| plan.status.specs().any(uses)) {
-            return Some(format!("{plan} has disks in it"));
-        }
         let mut hosts = self.hosts().filter(|_| !pool.is_shared());
         if let Some(host) = hosts.find(|it| it.status.leftovers.iter().any(|vm| uses(&vm.spec))) {
             return Some(format!("{host} has yet to release the disks of its former VMs"));

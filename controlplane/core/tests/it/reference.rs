@@ -1,10 +1,11 @@
-//! Generates the reference pages of event types and of the admission table.
+//! Generates the reference pages of event types, admission and references.
 
 use std::fmt::Write as _;
 
 use novacron_controlplane_core::resources::vm::admission::{
     Admission, VmActivity, VmRequest, admit,
 };
+use novacron_controlplane_core::state::references::{OnDelete, REFERENCES};
 use novacron_protocol::limits::EVENTS_RETAINED;
 use strum::{EnumMessage as _, IntoEnumIterator as _};
 
@@ -61,6 +62,27 @@ fn admission_page_is_current() {
         }
     }
     check_page("busy-vms.md", &page);
+}
+
+#[test]
+fn references_page_is_current() {
+    let mut page = "# References between resources\n\n\
+        <!-- Generated from `REFERENCES`. Update with `UPDATE_DOCS=1 make test FILTER=reference`. -->\n\n\
+        `novacron get KIND NAME --used-by` lists the resources that refer to an image, network, pool, repository, secret or\n\
+        scheduling policy. `novacron apply` creates a resource after those that it needs.\n\n\
+        A network's port forwards and address reservations name a VM. They follow its rename. After its deletion, they apply to the\n\
+        next VM of that name, so that a VM can be replaced. Paused schedules do not protect a repository.\n\n\
+        | Resource | Refers to | When that is deleted |\n|---|---|---|\n"
+        .to_owned();
+    for reference in REFERENCES {
+        let effect = match reference.on_delete {
+            OnDelete::Refuse => "The deletion is refused",
+            OnDelete::Cascade => "The resource leaves the cluster's state too",
+            OnDelete::Keep => "The reference stays",
+        };
+        writeln!(page, "| {} | {} | {effect} |", reference.from, reference.to).unwrap();
+    }
+    check_page("references.md", &page);
 }
 
 fn check_page(name: &str, page: &str) {

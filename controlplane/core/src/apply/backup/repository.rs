@@ -2,7 +2,6 @@
 
 use novacron_protocol::backup::repository::MaintenanceTask;
 use novacron_protocol::limits::MAINTENANCE_QUEUE_MAX;
-use novacron_protocol::schedule::ScheduleAction;
 use novacron_protocol::{HostId, ObjectId, OperationId};
 
 use crate::apply::lifecycle::Lifecycle;
@@ -46,19 +45,6 @@ impl Lifecycle for RepositorySpec {
         let id = repository.meta.id;
         if let Some(backup) = tx.backups_in(id).find(|it| tx.is_backup_in_use(it)) {
             return Err(conflict!("cannot delete {repository}: {backup} is in use"));
-        }
-        let user = tx.schedules().find(|(schedule, activity)| {
-            let settings = &schedule.spec.settings;
-            let is_destination = matches!(&settings.action,
-                ScheduleAction::Sync { to, .. } if *to == repository.meta.name);
-            !settings.paused && (is_destination || activity.review.repository == Some(id))
-        });
-        if let Some((schedule, _)) = user {
-            return Err(conflict!(
-                "cannot delete {repository}: {schedule} of project {} uses it; edit, pause or \
-                 delete the schedule first",
-                schedule.meta.project
-            ));
         }
         if tx.may_hold_backups(repository) && !repository.is_key_exported() {
             return Err(conflict!(

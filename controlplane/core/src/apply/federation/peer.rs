@@ -107,16 +107,6 @@ impl State {
         self.resources.peer_clusters.check_new(new)
     }
 
-    /// Returns a peer or peer token whose grant `matches`, for an error message.
-    pub(crate) fn peer_granted(
-        &self,
-        matches: impl Fn(&PeerClusterSpec) -> bool,
-    ) -> Option<String> {
-        let peer = self.peer_clusters().find(|it| matches(&it.spec)).map(ToString::to_string);
-        let mut tokens = self.resources.peer_tokens.iter();
-        peer.or_else(|| tokens.find(|it| matches(&it.spec.grant)).map(ToString::to_string))
-    }
-
     /// The `cluster` parameter of the API takes a peer's name, this cluster's name or `auto`.
     fn check_peer_name(&self, name: &Name) -> Result<(), Rejection> {
         let problem = if name.as_str() == AUTO_CLUSTER {

@@ -8,7 +8,7 @@ use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Rejection, RejectionCode};
 use crate::rejection::check_limit;
 use crate::resources::identity::access::{
-    Binding, BindingKey, BindingSpec, BuiltInRole, CustomRole, Permissions, RoleSpec, Subject,
+    Binding, BindingKey, BindingSpec, BuiltInRole, Permissions, RoleSpec, Subject,
 };
 use crate::store::{DEFAULT_PROJECT, Manifest};
 
@@ -19,22 +19,6 @@ impl Lifecycle for RoleSpec {
             return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
         }
         tx.create(new, format!("role {} created", new.name))
-    }
-
-    /// Bindings and tokens refer to a role by name, so they must not outlive it: they would get the
-    /// permissions of a later role with that name.
-    fn delete(tx: &mut Transaction<'_>, role: &CustomRole) -> ApplyResult {
-        let name = &role.meta.name;
-        if tx.resources.bindings.iter().any(|binding| binding.spec.role == *name) {
-            return Err(conflict!("cannot delete {role}: a binding uses it"));
-        }
-        if tx.resources.api_tokens.iter().any(|it| it.spec.scope.role.as_ref() == Some(name)) {
-            return Err(conflict!("cannot delete {role}: the scope of an API token uses it"));
-        }
-        if let Some(peer) = tx.peer_granted(|grant| grant.role == *name) {
-            return Err(conflict!("cannot delete {role}: {peer} uses it"));
-        }
-        Ok(tx.delete(role))
     }
 }
 

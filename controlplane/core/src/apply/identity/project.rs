@@ -32,18 +32,6 @@ impl Lifecycle for ProjectSpec {
         tx.check_project_empty(project)?;
         // A later project with the same name must inherit neither access rights nor history.
         let name = &project.meta.name;
-        if let Some(user) = tx.repositories().find(|it| it.spec.settings.projects.contains(name)) {
-            return Err(conflict!("cannot delete {project}: {user} lists it among its projects"));
-        }
-        if let Some(user) = tx.pools().find(|it| it.spec.settings.projects.contains(name)) {
-            return Err(conflict!("cannot delete {project}: {user} lists it among its projects"));
-        }
-        if let Some(peer) = tx.peer_granted(|grant| grant.projects.contains(name)) {
-            return Err(conflict!("cannot delete {project}: {peer} lists it among its projects"));
-        }
-        if let Some(network) = tx.network_naming(name) {
-            return Err(conflict!("cannot delete {project}: the settings of {network} name it"));
-        }
         tx.remove_bindings_in(name);
         tx.usage_ledger.remove_project(project.meta.id);
         tx.resources.api_tokens.remove_where(|it| it.spec.scope.project.as_ref() == Some(name));

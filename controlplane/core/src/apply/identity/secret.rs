@@ -31,16 +31,6 @@ impl Lifecycle for SecretSpec {
         }
         Ok(tx.replace(old, new, format!("{old} updated")))
     }
-
-    fn delete(tx: &mut Transaction<'_>, secret: &Object<Self>) -> ApplyResult {
-        if let Some(receiver) = tx.receiver_using(secret) {
-            return Err(conflict!("cannot delete {secret}: {receiver} uses it"));
-        }
-        if let Some(host) = tx.hosts_using_secret(secret.meta.id).next() {
-            return Err(conflict!("cannot delete {secret}: {host} uses it"));
-        }
-        Ok(tx.delete(secret))
-    }
 }
 
 impl Transaction<'_> {

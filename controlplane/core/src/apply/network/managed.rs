@@ -61,13 +61,7 @@ impl Lifecycle for NetworkSpec {
     }
 
     fn delete(tx: &mut Transaction<'_>, network: &Network) -> ApplyResult {
-        let (id, users) = (network.meta.id, tx.vms_on_network(network.meta.id, None).count());
-        if users > 0 {
-            return Err(conflict!(
-                "cannot delete {network}: {users} VM(s) use it; see `novacron network addresses {}`",
-                network.meta.name
-            ));
-        }
+        let id = network.meta.id;
         tx.resend_networks(tx.hosts_getting(id));
         tx.network_ledger.peers.remove(&id);
         Ok(tx.delete(network))

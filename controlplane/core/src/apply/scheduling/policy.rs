@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use novacron_protocol::Labels;
-use novacron_protocol::group::InstanceGroupSpec;
 use novacron_protocol::scheduling::host_group::HostGroupSpec;
 use novacron_protocol::scheduling::policy::{DEFAULT_POLICY, SchedulingPolicySpec, Strategy};
 
@@ -105,17 +104,6 @@ impl Lifecycle for SchedulingPolicySpec {
     ) -> ApplyResult {
         check_policy(new)?;
         Ok(tx.replace(old, new, format!("{old} updated")))
-    }
-
-    fn delete(tx: &mut Transaction<'_>, policy: &SchedulingPolicy) -> ApplyResult {
-        let name = &policy.meta.name;
-        let templates = tx.store::<InstanceGroupSpec>().iter().map(|it| &it.spec.template);
-        let specs = tx.vms().map(|vm| &vm.spec).chain(templates);
-        let users = specs.filter(|spec| spec.placement.policy.as_ref() == Some(name)).count();
-        if users > 0 && Self::built_in(name.as_str()).is_none() {
-            return Err(conflict!("cannot delete {policy}: {users} VM(s) or template(s) use it"));
-        }
-        Ok(tx.delete(policy))
     }
 }
 

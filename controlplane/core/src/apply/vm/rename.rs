@@ -32,13 +32,14 @@ impl Transaction<'_> {
         }
         let message = format!("{vm} renamed to {name}");
         let domain_name = vm.status.domain_name.as_ref().unwrap_or(&vm.meta.name);
-        let mut renamed = vm.clone();
+        let (old, mut renamed) = (vm.clone(), vm.clone());
         let is_implied = domain_name == name && vm.meta.project.as_str() == DEFAULT_PROJECT;
         renamed.status.domain_name = (!is_implied).then(|| domain_name.clone());
         renamed.meta.name = name.clone();
         self.put(renamed);
         self.touch(id);
         self.emit(EventKind::VmRenamed, ResourceId::Vm(id), message);
+        self.follow_rename(&old, name);
         Ok(outcome)
     }
 

@@ -4,7 +4,7 @@ use novacron_protocol::network::status::{NetworkFailure, NetworkStatus, PortView
 use novacron_protocol::network::{
     DesiredForward, DesiredNetwork, NetworkHealth, NetworkPort, PortForward, RemotePort,
 };
-use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
+use novacron_protocol::{ByteCount, HostId, ObjectId, VmId};
 use uuid::Uuid;
 
 use crate::resources::host::Host;
@@ -67,16 +67,6 @@ impl State {
     pub(crate) fn gets_network(&self, host: &Host, network: &Network) -> bool {
         (host.network_report().is_some() && network.selects(host))
             || self.has_ports_on(host.meta.id, network.meta.id)
-    }
-
-    /// Finds a network whose settings name `project`.
-    pub(crate) fn network_naming(&self, project: &Name) -> Option<&Network> {
-        self.networks().find(|network| {
-            let mut reservations = network.spec.subnets.iter().flat_map(|it| &it.reservations);
-            network.spec.projects.contains(project)
-                || network.spec.forwards.iter().any(|it| it.project == *project)
-                || reservations.any(|it| it.project == *project)
-        })
     }
 
     pub(crate) fn desired_networks(&self, host: &Host) -> Vec<DesiredNetwork> {

@@ -194,7 +194,7 @@ fn default_network_is_created_once_and_leaves_older_nics_alone() {
     lab.edit(1, VmSpec { priority: 5, ..*new_vm(1, "old").spec }, 900).unwrap();
     assert_eq!([addresses(&lab, 1), addresses(&lab, 2)], ["", "10.213.0.2"]);
     let delete = Command::delete::<NetworkSpec>(desired(&lab, 1).id, None);
-    assert!(field(lab.apply(delete.clone())).1.contains("1 VM(s) use it"));
+    assert!(field(lab.apply(delete.clone())).1.ends_with(" of project default uses it"));
     lab.act(2, VmAction::Delete { keep_disks: false }, 901).unwrap();
     lab.apply(delete).unwrap();
     lab.add_host(2, 8, 8);

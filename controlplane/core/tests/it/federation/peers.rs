@@ -102,7 +102,7 @@ fn a_forwarded_user_has_only_what_both_clusters_allow_in_one_project() {
         assert_eq!(lab.state.permissions(&admin, elsewhere).to_rules(), []);
     }
     let deleted = lab.apply(Command::delete::<ProjectSpec>(ObjectId::from_uuid(id(30)), None));
-    assert!(deleted.unwrap_err().message.contains("peer west lists it"));
+    assert!(deleted.unwrap_err().message.contains("peer west uses it"));
     lab.apply(PeerCommand::Remove { peer: west, force: false, expected: None }).unwrap();
     assert_eq!(lab.state.permissions(&admin, Some(&name("shop"))).to_rules(), []);
 }

@@ -266,7 +266,7 @@ fn group_spares_protected_instances_added_disks_and_vms_with_its_label() {
 fn quota_blocks_a_group_with_one_event_until_it_is_raised() {
     let mut world = World::new(0, |_| {});
     let refusal = world.fixture.apply(Command::delete::<ImageSpec>(image(), None)).unwrap_err();
-    assert_eq!(refusal.message, "instance group web uses image tiny");
+    assert_eq!(refusal.message, "cannot delete image tiny: instance group web uses it");
     world.edit(|spec| spec.size = 3);
     for quota in [2, 3] {
         let mut project = Manifest::from(world.fixture.state.project("default").unwrap());
