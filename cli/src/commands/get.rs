@@ -1,12 +1,13 @@
 //! `novacron get`: lists and shows resources of any kind.
 
-use novacron_api::resource::{KindInfo, ResourceVerb};
+use novacron_api::ProblemCode;
+use novacron_api::resource::{KindInfo, ResourceVerb, UsedBy};
 use serde_json::Value;
 
 use super::metrics::alert;
 use super::resource::{ProjectScope, find_kind, kinds, parse_label, print_list, query};
 use super::scheduling::policy;
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::output::{OutputFormat, age, yaml};
@@ -18,6 +19,9 @@ pub(crate) struct GetArgs {
     kind: String,
     /// Name or ID of a resource to show in full
     name: Option<String>,
+    /// List the resources that refer to this image, network, pool, repository, secret or policy
+    #[arg(long, requires = "name")]
+    used_by: bool,
     /// List only resources with this label (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "name")]
     label: Vec<String>,
@@ -31,6 +35,9 @@ pub(super) fn run(invocation: &Invocation, args: &GetArgs) -> CliResult {
     let kind = find_kind(&kinds, &args.kind, ResourceVerb::List)?;
     if let Some(name) = &args.name {
         let mut resource = resolve::find_in::<AnyResource>(client, &kind.name, &kind.plural, name)?;
+        if args.used_by {
+            return print_users(invocation, kind, &resource.view);
+        }
         add_kind(&mut resource.value, kind);
         return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
     }
@@ -79,4 +86,29 @@ fn add_kind(resource: &mut Value, kind: &KindInfo) {
     {
         fields.entry("kind").or_insert(kind.name.as_str().into());
     }
+}
+
+fn print_users(invocation: &Invocation, kind: &KindInfo, resource: &AnyResource) -> CliResult {
+    let target = format!("/{}/{}/used-by", kind.plural, resource.id());
+    let users = match invocation.client()?.get::<UsedBy>(&target) {
+        Err(error) if error.is(ProblemCode::NoSuchRoute) => {
+            return Err(CliError::new(format!("--used-by is not available for {}", kind.plural)));
+        }
+        users => users?,
+    };
+    let mut table = Table::new(&["KIND", "PROJECT", "NAME", "BLOCKS DELETION"]);
+    for user in &users.view.items {
+        let blocks = if user.blocks_deletion { "yes" } else { "no" };
+        table.row(vec![
+            Cell::new(&user.kind),
+            Cell::or_dash(user.project.as_ref()),
+            Cell::new(&user.name),
+            Cell::new(blocks),
+        ]);
+    }
+    let omitted = match users.view.omitted {
+        0 => String::new(),
+        count => format!("{count} more are not listed\n"),
+    };
+    invocation.output.print(&users.value, invocation.output.table_or(&table, "no users") + &omitted)
 }

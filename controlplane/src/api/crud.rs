@@ -10,7 +10,7 @@ mod kind;
 use axum::handler::Handler;
 use axum::http::Method;
 use novacron_api::PREFIX;
-use novacron_api::resource::{ResourceVerb, UpdatePlan};
+use novacron_api::resource::{ResourceVerb, UpdatePlan, UsedBy};
 use novacron_protocol::{Labels, Name};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -39,6 +39,16 @@ pub(crate) fn get<S: ApiKind>() -> Route {
     let mut route = route::<S, _>(ResourceVerb::Get, handlers::get::<S>);
     let view = reference::<S::View>(&mut route);
     respond(route, "200", "The object", &view)
+}
+
+pub(crate) fn used_by<S: ApiKind>() -> Route {
+    let path = format!("{PREFIX}/{}/{{{}}}/used-by", S::PLURAL, S::KIND);
+    let summary = format!("List the objects that refer to one {}.", S::NOUN);
+    let operation = json!({ "operationId": "used_by", "summary": summary });
+    let mut route =
+        Route::new(Method::GET, path, GuardedHandler::new(handlers::used_by::<S>), operation);
+    let body = reference::<UsedBy>(&mut route);
+    respond(route, "200", "The objects", &body)
 }
 
 pub(crate) fn create<S: Creatable>() -> Route {

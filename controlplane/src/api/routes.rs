@@ -10,6 +10,7 @@ use axum::http::Method;
 use axum::routing::on;
 use novacron_api::PREFIX;
 use novacron_api::resource::{KindInfo, ResourceVerb};
+use novacron_controlplane_core::state::references::{OnDelete, REFERENCES};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use serde_json::{Value, json};
 use utoipa::openapi::{OpenApi, RefOr, Schema};
@@ -185,17 +186,37 @@ impl RouteGroup {
     }
 }
 
+fn push_after_targets(kind: &KindInfo, all: &[KindInfo], ordered: &mut Vec<KindInfo>) {
+    if ordered.contains(kind) {
+        return;
+    }
+    // The target of a reference that outlives it need not exist first.
+    let needed = REFERENCES.iter().filter(|reference| reference.on_delete != OnDelete::Keep);
+    for reference in needed.filter(|reference| reference.from.to_string() == kind.name) {
+        if let Some(target) = all.iter().find(|target| target.name == reference.to.to_string()) {
+            push_after_targets(target, all, ordered);
+        }
+    }
+    ordered.push(kind.clone());
+}
+
 /// All routes of the API.
 pub(crate) struct RouteTable(pub(crate) Vec<RouteGroup>);
 
 impl RouteTable {
-    /// Lists the resource kinds in registration order.
+    /// Lists the resource kinds in the order in which `novacron apply` creates them: that of their
+    /// registration, except that a kind follows those that it refers to.
     pub(crate) fn kinds(&self) -> Vec<KindInfo> {
         let info = |group: &RouteGroup| {
             let verbs = group.routes.iter().filter_map(|route| group.verb_of(route)).collect();
             Some(KindInfo { name: group.kind.clone()?, plural: group.tag.to_owned(), verbs })
         };
-        self.0.iter().filter_map(info).collect()
+        let registered = Vec::from_iter(self.0.iter().filter_map(info));
+        let mut ordered = Vec::new();
+        for kind in &registered {
+            push_after_targets(kind, &registered, &mut ordered);
+        }
+        ordered
     }
 
     pub(crate) fn into_router(self) -> Router<SharedApi> {

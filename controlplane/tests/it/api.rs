@@ -16,6 +16,7 @@ mod metrics;
 mod network;
 mod openapi;
 mod reading;
+mod references;
 mod scheduling;
 mod vms;
 mod volumes;

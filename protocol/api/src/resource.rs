@@ -92,3 +92,26 @@ pub struct SpecChange {
     pub to: Option<String>,
     pub effect: ChangeEffect,
 }
+
+/// Response to `GET /{kind}/{object}/used-by`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UsedBy {
+    /// Up to 1,000 of the objects that refer to it, and that the caller may read.
+    pub items: Vec<ReferringObject>,
+    /// Number of further objects that refer to it.
+    pub omitted: u64,
+}
+
+/// An object that refers to another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ReferringObject {
+    /// Singular name of its kind, such as `vm`.
+    pub kind: String,
+    /// `null` if the cluster owns it.
+    pub project: Option<Name>,
+    pub name: Name,
+    /// Whether it keeps the other object from being deleted.
+    pub blocks_deletion: bool,
+}

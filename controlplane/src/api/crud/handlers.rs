@@ -6,11 +6,13 @@ use std::str::FromStr;
 
 use axum::http::StatusCode;
 use novacron_api::ProblemCode;
-use novacron_api::resource::{ResourceManifest, UpdatePlan};
+use novacron_api::resource::{ReferringObject, ResourceManifest, UpdatePlan, UsedBy};
 use novacron_controlplane_core::command::Manifest;
+use novacron_controlplane_core::state::references::{OnDelete, Reference, ResourceSummary};
 use novacron_controlplane_core::store::{Object, default_project};
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::identity::access::Verb;
+use novacron_protocol::limits::PAGE_LIMIT_MAX;
 use novacron_protocol::{Labels, Name};
 use serde_json::json;
 
@@ -78,6 +80,30 @@ pub(super) async fn list<S: ApiKind>(mut ctx: RequestContext) -> ApiResult {
 pub(super) async fn get<S: ApiKind>(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     Ok(respond_with_target::<S>(&ctx, &read.state)?.read_from(&read))
+}
+
+pub(super) async fn used_by<S: ApiKind>(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    let users = read.state.users_of(ctx.find::<S>(&read.state)?);
+    Ok(ApiResponse::ok(&visible_users(&ctx, &read.state, &users)).read_from(&read))
+}
+
+fn visible_users(
+    ctx: &RequestContext,
+    state: &State,
+    users: &[(&Reference, ResourceSummary)],
+) -> UsedBy {
+    let visible = users.iter().filter(|(reference, user)| {
+        ctx.caller.may(state, Verb::Read, reference.from.access(), user.project.as_ref())
+    });
+    let items = visible.map(|(reference, user)| ReferringObject {
+        kind: reference.from.to_string(),
+        project: user.project.clone(),
+        name: user.name.clone(),
+        blocks_deletion: reference.on_delete == OnDelete::Refuse,
+    });
+    let items = Vec::from_iter(items.take(PAGE_LIMIT_MAX as usize));
+    UsedBy { omitted: (users.len() - items.len()) as u64, items }
 }
 
 pub(super) async fn create<S: Creatable>(

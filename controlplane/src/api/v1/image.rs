@@ -27,7 +27,7 @@ use crate::blobs::BlobError;
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<ImageSpec>()
-        .with([crud::list::<ImageSpec>(), crud::get::<ImageSpec>()])
+        .with([crud::list::<ImageSpec>(), crud::get::<ImageSpec>(), crud::used_by::<ImageSpec>()])
         .with(routes![create])
         .with(replicate::routes())
         .with([crud::update::<ImageSpec>(), crud::delete::<ImageSpec>()])

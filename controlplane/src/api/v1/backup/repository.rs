@@ -39,7 +39,11 @@ pub(crate) fn group() -> RouteGroup {
     let path = "/mnt/nas/novacron".to_owned();
     let example = RepositorySettings::new(RepositoryLocation::Directory { path });
     crud::group::<RepositorySpec>()
-        .with([crud::list::<RepositorySpec>(), crud::get::<RepositorySpec>()])
+        .with([
+            crud::list::<RepositorySpec>(),
+            crud::get::<RepositorySpec>(),
+            crud::used_by::<RepositorySpec>(),
+        ])
         .with([crud::create_with::<RepositorySpec, _, _>(create, &example)])
         .with([crud::update_with::<RepositorySpec, RepositorySettings, _>(update)])
         .with([crud::delete::<RepositorySpec>()])

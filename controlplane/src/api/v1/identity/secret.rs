@@ -25,7 +25,11 @@ use crate::secrets::SealPurpose;
 pub(crate) fn group() -> RouteGroup {
     let example = SecretValue { value: "#cloud-config\npassword: change-me\n".to_owned() };
     crud::group::<SecretSpec>()
-        .with([crud::list::<SecretSpec>(), crud::get::<SecretSpec>()])
+        .with([
+            crud::list::<SecretSpec>(),
+            crud::get::<SecretSpec>(),
+            crud::used_by::<SecretSpec>(),
+        ])
         .with([crud::create_with::<SecretSpec, _, _>(create, &example)])
         .with([crud::update_with::<SecretSpec, SecretValue, _>(update)])
         .with([crud::delete::<SecretSpec>()])

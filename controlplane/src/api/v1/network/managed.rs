@@ -23,6 +23,7 @@ pub(crate) fn group() -> RouteGroup {
         .with([
             crud::list::<NetworkSpec>(),
             crud::get::<NetworkSpec>(),
+            crud::used_by::<NetworkSpec>(),
             crud::create::<NetworkSpec>(),
             crud::update::<NetworkSpec>(),
             crud::delete::<NetworkSpec>(),

@@ -63,7 +63,7 @@ impl Creatable for HostGroupSpec {
 }
 
 pub(crate) fn policies() -> RouteGroup {
-    all_routes::<SchedulingPolicySpec>()
+    all_routes::<SchedulingPolicySpec>().with([crud::used_by::<SchedulingPolicySpec>()])
 }
 
 impl ApiKind for SchedulingPolicySpec {

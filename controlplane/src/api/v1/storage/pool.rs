@@ -28,6 +28,7 @@ pub(crate) fn group() -> RouteGroup {
     crud::group::<StoragePoolSpec>().with([
         crud::list::<StoragePoolSpec>(),
         crud::get::<StoragePoolSpec>(),
+        crud::used_by::<StoragePoolSpec>(),
         crud::create_with::<StoragePoolSpec, _, _>(create, &example),
         crud::update_with::<StoragePoolSpec, PoolSettings, _>(update),
         crud::delete::<StoragePoolSpec>(),
