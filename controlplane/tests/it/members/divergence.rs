@@ -1,7 +1,7 @@
 //! Members notice that they hold different states.
 
 mod long {
-    use novacron_controlplane::raft::{LogStore as _, SegmentStore};
+    use novacron_controlplane::raft::{HardState, LogStore as _, SegmentStore};
     use novacron_controlplane_core::resources::AnyManifest;
     use novacron_controlplane_core::{Command, Envelope};
     use serde_json::json;
@@ -10,8 +10,8 @@ mod long {
 
     /// Rewrites the log of a stopped member, so that it gives the secret another name.
     fn plant_divergence(fleet: &MemberFleet, number: u8) {
-        let mut store = SegmentStore::open(&fleet.raft_log(number)).unwrap();
-        let mut log = store.load().unwrap();
+        let path = fleet.raft_log(number);
+        let mut log = SegmentStore::open(&path).unwrap().load().unwrap();
         for entry in &mut log.entries {
             if let Ok(mut envelope) = Envelope::decode(&entry.data)
                 && let Command::Create(AnyManifest::Secret(secret)) = &mut envelope.command
@@ -20,6 +20,18 @@ mod long {
                 entry.data = envelope.encode().unwrap();
             }
         }
+        // A log never replaces its committed entries, so this writes a new one.
+        std::fs::remove_dir_all(&path).unwrap();
+        drop(
+            SegmentStore::create(
+                &path,
+                &log.snapshot,
+                HardState { commit: log.snapshot.meta.index, ..log.hard_state },
+            )
+            .unwrap(),
+        );
+        let mut store = SegmentStore::open(&path).unwrap();
+        store.load().unwrap();
         store.append(&log.entries, Some(log.hard_state));
         store.sync().unwrap();
     }
