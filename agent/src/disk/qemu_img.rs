@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::ByteCount;
@@ -19,8 +19,6 @@ use crate::files;
 
 /// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Polling interval for the child process. `qemu-img create` takes 10 to 20 ms.
-const POLL: Duration = Duration::from_millis(2);
 
 /// Creates an overlay at `path` backed by `base`, or grows the existing disk without replacing it.
 /// `size` is the virtual size and defaults to that of the base.
@@ -121,10 +119,8 @@ pub(crate) fn remove_snapshot(path: &Path, name: &str) -> StorageResult<()> {
 pub(crate) fn query(args: &[&str], path: &Path) -> StorageResult<serde_json::Value> {
     let mut command = Command::new("qemu-img");
     command.args(args).args(["-f", "qcow2", "--output", "json"]).arg(path);
-    let output = command.output().map_err(disk)?;
-    serde_json::from_slice(&output.stdout).map_err(|_| {
-        StorageError::Refused(String::from_utf8_lossy(&output.stderr).trim().to_owned())
-    })
+    let is_late = default_deadline();
+    serde_json::from_str(&output(&mut command, &|_| is_late())?).map_err(|error| disk(error.into()))
 }
 
 /// Returns the backing file of an inactive disk, if the disk has snapshots.
@@ -386,39 +382,18 @@ fn default_deadline() -> impl Fn() -> bool {
 
 /// Runs `command` to completion, killing it if `should_abort` returns true.
 pub(crate) fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> StorageResult<()> {
-    let child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(|error| StorageError::Refused(format!("cannot run qemu-img: {error}")))?;
-    let (status, text) = wait(child, should_abort).map_err(disk)?;
-    match status {
-        Some(true) => Ok(()),
-        Some(false) => Err(StorageError::Refused(format!("qemu-img: {}", text.trim()))),
-        None => Err(StorageError::Unavailable("qemu-img timed out or was cancelled".to_owned())),
-    }
+    output(command, &|_| should_abort()).map(drop)
 }
 
-/// Returns whether the child succeeded (`None` if it was killed), and its stderr.
-fn wait(mut child: Child, should_abort: &dyn Fn() -> bool) -> io::Result<(Option<bool>, String)> {
-    let status = loop {
-        match child.try_wait()? {
-            _ if should_abort() => break None,
-            Some(status) => break Some(status.success()),
-            None => std::thread::sleep(POLL),
+fn output(command: &mut Command, should_abort: &dyn Fn(&[u8]) -> bool) -> StorageResult<String> {
+    let output = novacron_process::supervise(command, &[], should_abort).map_err(|error| {
+        match error.kind() {
+            io::ErrorKind::TimedOut => StorageError::Unavailable(error.to_string()),
+            _ => StorageError::Refused(error.to_string()),
         }
-    };
-    if status.is_none() {
-        child.kill()?;
-        child.wait()?;
-    }
-    let mut text = String::new();
-    if let Some(stderr) = child.stderr.take() {
-        // The first 4 KiB of stderr are enough for an error message.
-        let _ = stderr.take(4096).read_to_string(&mut text);
-    }
-    Ok((status, text))
+    })?;
+    novacron_process::stdout(output)
+        .map_err(|cause| StorageError::Refused(format!("qemu-img: {cause}")))
 }
 
 fn disk(error: io::Error) -> StorageError {

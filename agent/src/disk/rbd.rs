@@ -122,7 +122,7 @@ impl RbdPool {
         value: Option<&[u8]>,
     ) -> StorageResult<()> {
         match value {
-            Some(value) => self.rados(&["setomapval", object, key]).input(value)?.run(),
+            Some(value) => self.rados(&["setomapval", object, key]).input(value).run(),
             None => self.rados(&["rmomapkey", object, key]).if_found().map(drop),
         }
     }

@@ -1,9 +1,12 @@
 //! Runs the programs that configure the kernel's networking, and writes sysctls.
 
-use std::io::{self, Write as _};
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::{fs, thread};
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, io};
+
+/// Limit for one program. A hung one would otherwise block every later change and its rollback.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Error checking or changing the host's network configuration.
 #[derive(Debug, thiserror::Error)]
@@ -52,27 +55,12 @@ pub fn has_sysctl(key: &str, value: &str) -> bool {
 }
 
 fn run_with_input(program: &str, args: &[&str], input: &str) -> Result<String, NetworkError> {
-    let failed =
-        |detail| NetworkError::Command { command: format!("{program} {}", args.join(" ")), detail };
-    let mut child = Command::new(program)
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(|error| failed(format!("{error}; is {program} installed?")))?;
-    let stdin = child.stdin.take().filter(|_| !input.is_empty());
-    let output = thread::scope(|scope| {
-        // A separate writer avoids a deadlock on full pipes. The exit status reports its errors.
-        if let Some(mut stdin) = stdin {
-            scope.spawn(move || stdin.write_all(input.as_bytes()));
-        }
-        child.wait_with_output()
-    })?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let detail = stderr.trim().lines().take(2).collect::<Vec<_>>().join(": ");
-        return Err(failed(if detail.is_empty() { output.status.to_string() } else { detail }));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    let output = novacron_process::run(Command::new(program).args(args), input.as_bytes(), TIMEOUT);
+    output.and_then(novacron_process::stdout).map_err(|error| NetworkError::Command {
+        command: format!("{program} {}", args.join(" ")),
+        detail: match error.kind() {
+            io::ErrorKind::NotFound => format!("{error}; is {program} installed?"),
+            _ => error.to_string(),
+        },
+    })
 }

@@ -292,14 +292,12 @@ fn scratch_dir(parent: &Path) -> io::Result<TempDir> {
 
 /// Runs `command` and returns its trimmed standard output.
 fn output(command: &mut Command) -> io::Result<String> {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let cause = match command.output() {
-        Ok(output) if output.status.success() => return Ok(text(&output.stdout)),
-        Ok(output) => text(&output.stderr),
-        Err(error) => error.to_string(),
-    };
-    let program = command.get_program().to_string_lossy();
-    Err(io::Error::other(format!("cannot run {program}: {cause}")))
+    let output = novacron_process::run(command, &[], std::time::Duration::from_secs(60))?;
+    let failed = |cause| format!("cannot run {}: {cause}", command.get_program().display());
+    Ok(novacron_process::stdout(output)
+        .map_err(|cause| io::Error::other(failed(cause)))?
+        .trim()
+        .to_owned())
 }
 
 impl HostFinding {

@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 
-/// Seconds after which an installation is killed, so that a hung script cannot prevent a rollback.
+/// Limit for any one program.
+const TIMEOUT: Duration = Duration::from_secs(900);
+/// Seconds after which `timeout` kills an installation together with its scripts, so that a hung one
+/// cannot prevent a rollback.
 const INSTALL_TIMEOUT_S: &str = "300";
 /// Time to wait for another program, such as unattended-upgrades, to unlock dpkg's database.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -82,7 +85,9 @@ impl Dpkg {
         let list = tree.join("DEBIAN/conffiles");
         let Ok(conffiles) = fs::read_to_string(&list) else { return Ok(()) };
         // The exit status of `--verify` depends on dpkg's version.
-        let changes = self.tool("dpkg").args(["--verify", package]).output()?.stdout;
+        let changes =
+            novacron_process::run(self.tool("dpkg").args(["--verify", package]), &[], TIMEOUT)?
+                .stdout;
         let changes = String::from_utf8_lossy(&changes);
         let mut kept = String::new();
         for path in conffiles.lines().filter(|line| !line.is_empty()) {
@@ -109,12 +114,8 @@ impl Dpkg {
 
 /// Runs a command and returns its output. Fails with the end of its error output.
 pub(crate) fn run(command: &mut Command) -> anyhow::Result<String> {
-    let name = command.get_program().display().to_string();
-    command.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C").stdin(Stdio::null());
-    let output = command.output().with_context(|| format!("cannot run {name}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let errors: Vec<&str> = errors.split_whitespace().collect();
-    let tail = errors[errors.len().saturating_sub(40)..].join(" ");
-    ensure!(output.status.success(), "{tail} ({})", output.status);
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    command.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C");
+    let output = novacron_process::run(command, &[], TIMEOUT)?;
+    let status = output.status;
+    novacron_process::stdout(output).map_err(|cause| anyhow!("{cause} ({status})"))
 }

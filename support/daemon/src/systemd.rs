@@ -38,7 +38,10 @@ pub fn is_machine_stopping() -> bool {
         .arg("is-system-running")
         .env("SYSTEMD_IGNORE_CHROOT", "1")
         .env_remove("NOTIFY_SOCKET");
-    is_service() && systemctl.output().is_ok_and(|output| output.stdout == b"stopping\n")
+    let timeout = std::time::Duration::from_secs(10);
+    is_service()
+        && novacron_process::run(&mut systemctl, &[], timeout)
+            .is_ok_and(|output| output.stdout == b"stopping\n")
 }
 
 /// Sends one keep-alive notification to the systemd watchdog.
