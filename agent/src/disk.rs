@@ -15,6 +15,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::ImageFile;
 
 pub use location::DiskLocation;
@@ -52,6 +53,18 @@ pub struct DiskCopy {
 pub(crate) fn free_in(dir: &Path) -> io::Result<u64> {
     let found = rustix::fs::statvfs(dir)?;
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+/// Fails unless the file system that holds `dir` has room for `needed`. A full one would stall guests.
+pub(crate) fn require_space(dir: &Path, needed: ByteCount) -> StorageResult<()> {
+    let shown = dir.display();
+    Err(StorageError::Refused(match free_in(dir).map(ByteCount) {
+        Ok(free) if needed <= free => return Ok(()),
+        Ok(free) => {
+            format!("not enough disk space: {needed} is needed, but {shown} has {free} left")
+        }
+        Err(error) => format!("cannot measure {shown}: {error}"),
+    }))
 }
 
 /// Returns the bytes allocated to `file`, excluding holes, or 0 if it does not exist.

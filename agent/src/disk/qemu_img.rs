@@ -3,13 +3,14 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
+use novacron_qcow2::DiskSummary;
 
 use crate::disk::link::{self, DiskFormat};
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, GRANULARITY_BYTES};
@@ -301,9 +302,9 @@ pub fn size_of(path: &Path) -> StorageResult<ByteCount> {
     if link::resolve(path).1 == DiskFormat::Raw {
         return measure(path, DiskFormat::Raw).map_err(StorageError::Refused);
     }
-    let mut header = [0; HEADER_BYTES as usize];
-    File::open(path).and_then(|mut file| file.read_exact(&mut header)).map_err(disk)?;
-    Ok(ByteCount(number(&header, VIRTUAL_SIZE).unwrap_or_default()))
+    let unreadable =
+        |error| StorageError::Refused(format!("cannot read disk {}: {error}", path.display()));
+    Ok(DiskSummary::read(path).map_err(unreadable)?.virtual_size)
 }
 
 /// Checks that a qcow2 image references no other file, which would expose that host file to the
@@ -312,8 +313,13 @@ pub fn size_of(path: &Path) -> StorageResult<ByteCount> {
 /// # Errors
 /// If the image has a backing or external data file, or is not readable qcow2.
 pub fn check_base(path: &Path) -> StorageResult<()> {
-    let rejection = rejection_of(&header_of(path).map_err(disk)?);
-    rejection.map_or(Ok(()), |text| Err(StorageError::Refused(format!("the image's disk {text}"))))
+    let cause = match DiskSummary::read(path) {
+        Ok(DiskSummary { has_backing_file: false, .. }) => return Ok(()),
+        Ok(_) => "has a backing file".to_owned(),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => error.to_string(),
+        Err(error) => return Err(disk(error)),
+    };
+    Err(StorageError::Refused(format!("the image's disk {cause}")))
 }
 
 /// Returns the virtual size of a disk that is to be adopted.
@@ -329,49 +335,18 @@ pub fn measure(path: &Path, format: DiskFormat) -> Result<ByteCount, String> {
     if format == DiskFormat::Raw {
         return Ok(ByteCount(metadata.len()).round_up(ByteCount::SECTOR));
     }
-    let mut header = header_of(path).map_err(unreadable)?;
     // A backing file is allowed, because the host's administrator already gave it to this guest.
-    header.iter_mut().skip(BACKING_FILE_OFFSET).take(8).for_each(|byte| *byte = 0);
-    let size = ByteCount(number(&header, VIRTUAL_SIZE).unwrap_or_default());
-    rejection_of(&header).map_or(Ok(size), |text| Err(format!("the file {text}")))
+    DiskSummary::read(path).map(|summary| summary.virtual_size).map_err(|error| {
+        match error.kind() {
+            io::ErrorKind::InvalidData => format!("the file {error}"),
+            _ => unreadable(error),
+        }
+    })
 }
 
 /// Whether the qcow2 disk at `path`, which may be in use, has a backing file.
 pub(crate) fn has_backing_file(path: &Path) -> io::Result<bool> {
-    Ok(number(&header_of(path)?, BACKING_FILE_OFFSET) != Some(0))
-}
-
-fn header_of(path: &Path) -> io::Result<Vec<u8>> {
-    let mut header = Vec::new();
-    File::open(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
-    Ok(header)
-}
-
-/// The qcow2 header layout is from QEMU's docs/interop/qcow2.txt. Numbers are big-endian.
-const HEADER_BYTES: u64 = 104;
-const BACKING_FILE_OFFSET: usize = 8;
-const VIRTUAL_SIZE: usize = 24;
-const INCOMPATIBLE_FEATURES: usize = 72;
-const EXTERNAL_DATA_FILE: u64 = 1 << 2;
-
-fn rejection_of(header: &[u8]) -> Option<&'static str> {
-    let number = |at| number(header, at);
-    let version = header.strip_prefix(b"QFI\xfb").and_then(|rest| rest.first_chunk::<4>());
-    let Some(version) = version.map(|bytes| u32::from_be_bytes(*bytes)) else {
-        return Some("is not qcow2");
-    };
-    let external = number(INCOMPATIBLE_FEATURES).map(|bits| bits & EXTERNAL_DATA_FILE);
-    match (version, number(BACKING_FILE_OFFSET), external) {
-        (2 | 3, Some(1..), _) => Some("has a backing file"),
-        (3, _, Some(1..)) => Some("has an external data file"),
-        (2, Some(0), _) | (3, Some(0), Some(0)) => None,
-        _ => Some("has an unknown qcow2 version or is truncated"),
-    }
-}
-
-fn number(header: &[u8], at: usize) -> Option<u64> {
-    let bytes = header.get(at..at + 8).and_then(|bytes| bytes.try_into().ok());
-    bytes.map(u64::from_be_bytes)
+    Ok(DiskSummary::read(path)?.has_backing_file)
 }
 
 /// Returns a predicate that becomes true after [`TIMEOUT`].
@@ -410,9 +385,15 @@ mod tests {
         let mut header = b"QFI\xfb".to_vec();
         header.extend(version.to_be_bytes());
         header.extend(backing.to_be_bytes());
-        header.resize(INCOMPATIBLE_FEATURES, 0);
+        header.resize(72, 0);
         header.extend(features.to_be_bytes());
         header
+    }
+
+    fn rejection_of(content: &[u8]) -> Option<String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, content).unwrap();
+        check_base(file.path()).err().map(|error| error.to_string())
     }
 
     #[test]
@@ -463,7 +444,7 @@ mod tests {
         assert_eq!(u64::from_be_bytes(made[24..32].try_into().unwrap()), 8 << 20, "virtual size");
         assert!(rejection_of(&made).unwrap().contains("backing"));
         ensure(&disk, &image, &base, Some(ByteCount::mib(16))).unwrap();
-        assert_eq!(number(&fs::read(&disk).unwrap(), VIRTUAL_SIZE), Some(16 << 20), "it grows");
+        assert_eq!(size_of(&disk), Ok(ByteCount::mib(16)), "it grows");
         fs::write(&disk, b"guest data").unwrap();
         ensure(&disk, &image, &base, None).unwrap();
         assert_eq!(fs::read(&disk).unwrap(), b"guest data");
@@ -486,7 +467,7 @@ mod tests {
             ensure_empty(&data, ByteCount::mib(size)).unwrap();
         }
         let made = fs::read(&data).unwrap();
-        assert_eq!(number(&made, VIRTUAL_SIZE), Some(32 << 20), "a disk never shrinks");
+        assert_eq!(size_of(&data), Ok(ByteCount::mib(32)), "a disk never shrinks");
         assert_eq!(rejection_of(&made), None);
     }
 

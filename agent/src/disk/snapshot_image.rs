@@ -61,7 +61,7 @@ impl SnapshotImage {
         let mut header = vec![0; SECTOR_BYTES as usize];
         file.read_exact_at(&mut header, 0)?;
         let bits = number(&header[CLUSTER_BITS]);
-        if !header.starts_with(b"QFI\xfb") || !(9..=21).contains(&bits) {
+        if !header.starts_with(novacron_qcow2::MAGIC) || !(9..=21).contains(&bits) {
             return Err(damaged());
         }
         let header_len = match number(&header[VERSION]) {

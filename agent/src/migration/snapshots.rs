@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use super::tunnel::{self, StreamContext};
 use crate::disk::link::DiskFormat;
 use crate::disk::snapshot_image::SnapshotImage;
-use crate::disk::{allocated_bytes, free_in, qemu_img};
+use crate::disk::{allocated_bytes, qemu_img, require_space};
 use crate::hypervisor::migrations::{MigrationRoute, SnapshotMetadata};
 use crate::hypervisor::path_map;
 use crate::hypervisor::xml::escape;
@@ -210,11 +210,7 @@ fn store(stream: &mut impl Read, vm: VmId, vms: &VmFiles, images: &ImageStore) -
                 let dir = dirs.find(|dir| path.parent() == Some(dir.as_path()) && path.is_file());
                 let dir =
                     dir.ok_or_else(|| io::Error::other("a disk does not belong to the VM"))?;
-                let free = ByteCount(free_in(&dir)?);
-                if free < space {
-                    let why = format!("{} needs {space}, but {free} are free", path.display());
-                    return Err(io::Error::other(why));
-                }
+                require_space(&dir, space).map_err(io::Error::other)?;
                 let draft = read_file(stream, &dir)?;
                 qemu_img::check_base(draft.path()).map_err(io::Error::other)?;
                 qemu_img::rebuild_refcounts(draft.path())?;
@@ -310,7 +306,7 @@ mod tests {
         let digest = Digest::of(b"other");
         for (start, why) in [
             (disk("../other", ByteCount::ZERO), "does not belong"),
-            (disk("disk.qcow2", ByteCount(u64::MAX)), "are free"),
+            (disk("disk.qcow2", ByteCount(u64::MAX)), "not enough disk space"),
             (disk("disk.qcow2", ByteCount::ZERO), "not qcow2"),
             (Record::Image(digest), "damaged"),
         ] {

@@ -48,7 +48,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::delta;
-use crate::disk::{StorageError, StorageResult, free_in, qemu_img};
+use crate::disk::{StorageError, StorageResult, qemu_img, require_space};
 use crate::files::{self, make_dir};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::{VmFiles, file_name};
@@ -492,16 +492,8 @@ impl ReplicaStore {
     ) -> StorageResult<()> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
         make_dir(&dir).map_err(disk)?;
-        let free = ByteCount(free_in(&dir).map_err(disk)?);
         // Applying a patch can grow the disk by the size of the patch.
-        let needed = ByteCount(len.0.saturating_mul(if is_patch { 2 } else { 1 }));
-        if needed > free {
-            let text = format!(
-                "not enough disk space: the replica needs {needed}, but {} has {free} left",
-                dir.display()
-            );
-            return Err(StorageError::Refused(text));
-        }
+        require_space(&dir, ByteCount(len.0.saturating_mul(if is_patch { 2 } else { 1 })))?;
         let (base, name) = (self.base(vm, file, is_patch)?, sent_name(file, is_patch));
         let temp_path = dir.join(format!("{DRAFT}.{name}"));
         let options = File::options().write(true).create(true).truncate(true).mode(0o600).clone();

@@ -155,6 +155,8 @@ mod tests {
         let vms = tempfile::tempdir().unwrap();
         let write = |dir: &str, name: &str, seen: u64, len: usize| {
             let mut content = vec![7; len];
+            // The magic, version 2, and no backing file.
+            content[..20].copy_from_slice(b"QFI\xfb\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0\0");
             content[24..32].copy_from_slice(&seen.to_be_bytes());
             fs::create_dir_all(vms.path().join(dir)).unwrap();
             fs::write(vms.path().join(dir).join(name), content).unwrap();

@@ -27,7 +27,7 @@ use novacron_protocol::{ByteCount, Timestamp, VmId};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
-use crate::disk::{DiskCopy, StorageError, StorageResult, free_in, qemu_img};
+use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img, require_space};
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::backend::PoolDisk;
 use crate::storage::images::ImageStore;
@@ -204,7 +204,7 @@ impl DiskCopier {
         if copies.is_empty() {
             return Ok(TaskOutcome::Done);
         }
-        check_free_space(&copies, free_in)?;
+        check_free_space(&copies, ByteCount::ZERO)?;
         self.vms.mark_copying(vm.id, source).map_err(disk)?;
         self.vms.mark_shared_clone(vm, true)?;
         let filled = self.fill(&copies, source, Clock::start(), &|| cancellation.is_cancelled());
@@ -273,30 +273,15 @@ fn sync(copies: &[CopyPlan]) -> StorageResult<()> {
     copies.iter().try_for_each(sync).map_err(disk)
 }
 
-/// Fails if the disk copies exceed the free space, because a full file system would stall other
-/// guests.
-fn check_free_space(
-    copies: &[CopyPlan],
-    free_in: impl Fn(&Path) -> io::Result<u64>,
-) -> StorageResult<()> {
-    let mut wanted: BTreeMap<&Path, u64> = BTreeMap::new();
+/// Fails unless each pool has room for its `copies`, and `reserve` besides.
+fn check_free_space(copies: &[CopyPlan], reserve: ByteCount) -> StorageResult<()> {
+    let mut needed: BTreeMap<&Path, ByteCount> = BTreeMap::new();
     for copy in copies {
         if let (Some(pool), Some(from)) = (copy.to.backend.dir(), copy.from.location().file()) {
-            *wanted.entry(pool).or_default() += qemu_img::copy_bytes(from);
+            *needed.entry(pool).or_insert(reserve) += ByteCount(qemu_img::copy_bytes(from));
         }
     }
-    for (pool, wanted) in wanted {
-        let free = ByteCount(free_in(pool).map_err(disk)?);
-        let wanted = ByteCount(wanted);
-        if wanted > free {
-            let text = format!(
-                "not enough disk space: the copy needs {wanted}, but {} has {free} left",
-                pool.display()
-            );
-            return Err(StorageError::Refused(text));
-        }
-    }
-    Ok(())
+    needed.into_iter().try_for_each(|(pool, bytes)| require_space(pool, bytes))
 }
 
 fn disk(error: io::Error) -> StorageError {
@@ -428,9 +413,9 @@ mod tests {
         let disks = CopyFixture::new();
         let [source, vm] = &disks.vms;
         let copies = disks.copier.vms.copies(vm, source.id, &disks.copier.images).unwrap();
-        assert_eq!(check_free_space(&copies, |_| Ok(8 << 20)), Ok(()));
-        let text = check_free_space(&copies, |_| Ok(4096)).unwrap_err().to_string();
-        assert!(text.contains("has 4 KiB left") || text.contains("has 4.0 KiB left"), "{text}");
+        assert_eq!(check_free_space(&copies, ByteCount::ZERO), Ok(()));
+        let text = check_free_space(&copies, ByteCount(1 << 60)).unwrap_err().to_string();
+        assert!(text.starts_with("not enough disk space") && text.ends_with(" left"), "{text}");
     }
 
     #[test]

@@ -1,6 +1,11 @@
 //! Parser for the qcow2 header.
 
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::ops::RangeInclusive;
+use std::path::Path;
+
+use novacron_protocol::ByteCount;
 
 use crate::{InvalidDisk, MAGIC};
 
@@ -32,20 +37,12 @@ pub(crate) struct Extent {
 
 impl Header {
     pub(crate) fn parse(head: &[u8]) -> Result<Self, InvalidDisk> {
-        let number = |at: usize, len: usize| -> Result<u64, InvalidDisk> {
-            let bytes = head.get(at..at + len).ok_or(InvalidDisk::ShortHeader)?;
-            Ok(bytes.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
-        };
+        let number = |at, len| number(head, at, len);
         let fail_if = |is_invalid: bool, error| if is_invalid { Err(error) } else { Ok(()) };
-        fail_if(!head.starts_with(MAGIC), InvalidDisk::NotQcow2)?;
-        let features = match number(4, 4)? {
-            2 => 0,
-            3 => number(72, 8)?,
-            _ => return Err(InvalidDisk::Version),
-        };
-        fail_if(number(8, 8)? != 0 || number(16, 4)? != 0, InvalidDisk::BackingFile)?;
+        let (features, DiskSummary { has_backing_file, .. }) =
+            (features(head)?, DiskSummary::parse(head)?);
+        fail_if(has_backing_file, InvalidDisk::BackingFile)?;
         fail_if(number(32, 4)? != 0, InvalidDisk::Encrypted)?;
-        fail_if(features & EXTERNAL_DATA != 0, InvalidDisk::ExternalData)?;
         let (cluster_bits, virtual_size) = (number(20, 4)?, number(24, 8)?);
         fail_if(virtual_size == 0, InvalidDisk::Empty)?;
         fail_if(!CLUSTER_BITS.contains(&cluster_bits), InvalidDisk::Damaged)?;
@@ -57,6 +54,49 @@ impl Header {
             refcounts: Extent { at: number(48, 8)?, len: number(56, 4)? << cluster_bits },
         })
     }
+}
+
+/// What the header says about a disk that may be an overlay, or in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DiskSummary {
+    pub virtual_size: ByteCount,
+    pub has_backing_file: bool,
+}
+
+impl DiskSummary {
+    /// Reads the header of the file at `path`.
+    ///
+    /// # Errors
+    /// If the file is unreadable. An [`InvalidDisk`] of the kind [`io::ErrorKind::InvalidData`] if it is
+    /// not qcow2 or has an external data file.
+    pub fn read(path: &Path) -> io::Result<Self> {
+        let mut head = Vec::new();
+        File::open(path)?.take(LEN).read_to_end(&mut head)?;
+        let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+        Self::parse(&head).map_err(invalid)
+    }
+
+    fn parse(head: &[u8]) -> Result<Self, InvalidDisk> {
+        if features(head)? & EXTERNAL_DATA != 0 {
+            return Err(InvalidDisk::ExternalData);
+        }
+        let has_backing_file = number(head, 8, 8)? != 0 || number(head, 16, 4)? != 0;
+        Ok(Self { virtual_size: ByteCount(number(head, 24, 8)?), has_backing_file })
+    }
+}
+
+/// Returns the incompatible feature bits.
+fn features(head: &[u8]) -> Result<u64, InvalidDisk> {
+    match head.starts_with(MAGIC).then(|| number(head, 4, 4)).ok_or(InvalidDisk::NotQcow2)?? {
+        2 => Ok(0),
+        3 => number(head, 72, 8),
+        _ => Err(InvalidDisk::Version),
+    }
+}
+
+fn number(head: &[u8], at: usize, len: usize) -> Result<u64, InvalidDisk> {
+    let bytes = head.get(at..at + len).ok_or(InvalidDisk::ShortHeader)?;
+    Ok(bytes.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod tables;
 
 use novacron_protocol::ByteCount;
 
+pub use header::DiskSummary;
 use header::Header;
 
 /// The first bytes of a qcow2 file.

@@ -10,7 +10,7 @@ use novacron_protocol::{ByteCount, VmId};
 
 use super::{ReplicaSource, ReplicaStore, disk, numbered};
 use crate::disk::link::DiskFormat;
-use crate::disk::{StorageError, StorageResult, free_in, qemu_img};
+use crate::disk::{StorageError, StorageResult, qemu_img, require_space};
 use crate::files::{self, make_dir};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::file_name;
@@ -112,9 +112,7 @@ impl ReplicaStore {
                 self.files.save_tpm(vm.id, &fs::read(from).map_err(disk)?).map_err(disk)?;
                 continue;
             }
-            if from.metadata().map_err(disk)?.len() > free_in(&dir).map_err(disk)? {
-                return Err(refuse(&file.role, "cannot be copied: not enough disk space"));
-            }
+            require_space(&dir, ByteCount(from.metadata().map_err(disk)?.len()))?;
             target.parent().map_or(Ok(()), make_dir).map_err(disk)?;
             fs::copy(from, target).map_err(disk)?;
             if let Some(image) = vm.boot_disk().filter(|_| file.role == ReplicaFileRole::Root) {

@@ -17,7 +17,9 @@ use uuid::Uuid;
 
 use super::lock_test::LockTest;
 use super::{CachedImage, PoolKey, StorageBackend};
-use crate::disk::{DiskLocation, StorageError, StorageResult, allocated_bytes, free_in, qemu_img};
+use crate::disk::{
+    DiskLocation, StorageError, StorageResult, allocated_bytes, free_in, qemu_img, require_space,
+};
 use crate::files::{self, Fsync, make_dir};
 
 const IMAGES: &str = "images";
@@ -69,14 +71,7 @@ impl DirectoryBackend {
 
     /// Fails unless the pool has room for a new disk and `data_bytes`.
     fn require_space(&self, data_bytes: u64) -> StorageResult<()> {
-        let free = ByteCount(free_in(&self.root).map_err(failed("measure", &self.root))?);
-        let wanted = ByteCount(data_bytes + NEW_DISK_BYTES);
-        if wanted <= free {
-            return Ok(());
-        }
-        let root = self.root.display();
-        let text = format!("not enough disk space: {wanted} is needed, but {root} has {free} left");
-        Err(StorageError::Refused(text))
+        require_space(&self.root, ByteCount(data_bytes + NEW_DISK_BYTES))
     }
 
     /// Returns the backing file for the clone at `disk`.

@@ -84,7 +84,7 @@ impl DiskCopier {
             })
             .filter(|(name, _)| is_wanted(name))
             .unzip();
-        check_free_space(&copies, |dir| Ok(free_in(dir)?.saturating_sub(FREE_MIN.0)))?;
+        check_free_space(&copies, FREE_MIN)?;
         // The amount of data in an RBD image is not known in advance.
         let dir = self.vms.dirs().default_dir();
         let has_rbd = copies.iter().any(|copy| copy.from.backend.dir().is_none());

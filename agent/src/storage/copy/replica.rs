@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use novacron_daemon::Clock;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ObjectId, Timestamp};
+use novacron_protocol::{ByteCount, ObjectId, Timestamp};
 use novacron_repository::DiskSource as _;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -20,7 +20,7 @@ use super::capture::{CaptureError, CapturedDisk, Tracking, check_reserve};
 use super::claims::DiskClaim;
 use super::{DiskCopier, FileStamp, check_free_space};
 use crate::disk::nbd::{QemuNbd, RANGE_BYTES_MAX};
-use crate::disk::{free_in, qemu_img};
+use crate::disk::qemu_img;
 use crate::files::{Fsync, replace, restrict_access};
 use crate::storage::layout::file_name;
 
@@ -89,7 +89,7 @@ impl DiskCopier {
             }
             (at, capture.firmware)
         } else {
-            check_free_space(&copies, free_in)?;
+            check_free_space(&copies, ByteCount::ZERO)?;
             let at = self.fill(&copies, vm.id, clock, &|| cancellation.is_cancelled())?;
             (at, self.vms.firmware(vm.id)?)
         };
