@@ -5,7 +5,6 @@ mod location;
 pub(crate) mod mirror_target;
 pub(crate) mod nbd;
 pub mod qemu_img;
-pub mod rbd;
 pub(crate) mod snapshot_image;
 mod snapshots;
 pub mod tracking;

@@ -17,10 +17,12 @@
 //! | [`storage`] | pools, VM files, volumes and the image cache |
 //! | [`network`] | the network service and its client |
 //! | [`hypervisor`] | the libvirt and simulated drivers |
+//! | [`backend`] | storage backends: directories and Ceph |
 //! | [`disk`], [`files`] | qcow2 and file helpers |
 //! | [`blocking`], [`allocator`] | threads for blocking work; malloc tuning |
 
 pub mod allocator;
+pub mod backend;
 pub mod backup;
 pub mod blocking;
 pub mod config;

@@ -1,6 +1,5 @@
-//! Storage: pools and their backends, VM files, volumes, the image cache and disk copies.
+//! Storage: pools, VM files, volumes, the image cache and disk copies.
 
-pub mod backend;
 pub mod capacity;
 pub mod cloud_init;
 pub mod copy;

@@ -5,8 +5,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::link::{self, DiskFormat};
-use super::rbd::RbdImage;
 use super::{StorageError, StorageResult};
+use crate::backend::rbd::image::RbdImage;
 
 /// Where QEMU finds a disk.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,7 +6,6 @@
 
 mod adjust;
 mod backup;
-mod ceph;
 mod connection;
 mod console;
 mod copy;
@@ -14,6 +13,7 @@ mod guest_access;
 mod guest_agent;
 mod kvm;
 mod migration;
+mod native;
 mod network;
 mod ownership;
 mod qemu;
@@ -320,7 +320,7 @@ impl Hypervisor for Libvirt {
     }
 
     fn start(&self, vm: VmId) -> HypervisorResult<()> {
-        self.call(|connection| match ceph::is_claimed(vm) {
+        self.call(|connection| match native::is_claimed(vm) {
             true => self.copy_pauses.report_running(vm, || connection.start_recorded(vm)),
             false => connection.start(vm),
         })
@@ -348,7 +348,7 @@ impl Hypervisor for Libvirt {
         let undefined = self.call(|connection| connection.undefine(vm));
         match undefined {
             Ok(()) | Err(HypervisorError::NotFound) => {
-                ceph::forget(vm);
+                native::forget(vm);
                 Ok(())
             }
             other => other,

@@ -39,6 +39,7 @@ use super::estimate::ConvergenceEstimator;
 use super::snapshots::OutgoingSnapshots;
 use super::socket_dir::SocketDir;
 use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
+use crate::backend::PoolDisk;
 use crate::blocking;
 use crate::disk::StorageError;
 use crate::hypervisor::binding::HostBinding;
@@ -49,7 +50,6 @@ use crate::hypervisor::migrations::{
 use crate::hypervisor::nic_mapping::{self, NicMoves};
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{HypervisorError, HypervisorResult, path_map};
-use crate::storage::backend::PoolDisk;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 

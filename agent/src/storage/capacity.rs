@@ -16,8 +16,8 @@ use novacron_protocol::host::PoolCapacity;
 use novacron_protocol::{ByteCount, Name};
 use parking_lot::Mutex;
 
+use crate::backend::directory::{allocated_by_disks, entries};
 use crate::disk::{allocated_bytes, free_in};
-use crate::storage::backend::directory::{allocated_by_disks, entries};
 use crate::storage::layout::VmFiles;
 
 /// The agent does not report disk capacity changes up to this size, because each report costs a

@@ -26,10 +26,10 @@ use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Timestamp, VmId};
 use tokio_util::sync::CancellationToken;
 
+use crate::backend::PoolDisk;
 use crate::blocking;
 use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img, require_space};
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
-use crate::storage::backend::PoolDisk;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::{CopyPlan, VmFiles};
 

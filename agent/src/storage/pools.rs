@@ -21,11 +21,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::backend::directory::DirectoryBackend;
-use super::backend::rbd::RbdBackend;
-use super::backend::{PoolDisk, PoolKey, StorageBackend};
+use crate::backend::directory::DirectoryBackend;
+use crate::backend::rbd::RbdBackend;
+use crate::backend::rbd::pool::RbdPool;
+use crate::backend::{PoolDisk, PoolKey, StorageBackend};
 use crate::blocking;
-use crate::disk::rbd::RbdPool;
 use crate::disk::{StorageError, StorageResult};
 
 /// The storage that holds VM disks. The pool `None` is the host's default directory.

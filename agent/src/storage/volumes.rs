@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 
+use crate::backend::{PoolDisk, PoolKey};
 use crate::disk::{StorageError, StorageResult, qemu_img};
-use crate::storage::backend::{PoolDisk, PoolKey};
 use crate::storage::pools::StoragePools;
 use crate::watched;
 

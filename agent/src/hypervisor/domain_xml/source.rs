@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use roxmltree::{Document, Node};
 
+use crate::backend::rbd::pool::RbdPool;
 use crate::disk::DiskLocation;
-use crate::disk::rbd::RbdPool;
 use crate::hypervisor::xml::{XmlWriter, element};
 
 /// Returns the `type` attribute of the `disk` element.

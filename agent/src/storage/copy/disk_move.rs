@@ -8,9 +8,9 @@ use novacron_protocol::storage::disk_move::{DiskMove, DiskMovePhase};
 use novacron_protocol::wire::desired::DesiredVm;
 
 use super::{DiskCopier, disk};
+use crate::backend::PoolDisk;
 use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img};
 use crate::hypervisor::{HypervisorError, HypervisorResult};
-use crate::storage::backend::PoolDisk;
 use crate::storage::layout::MoveProgress;
 
 /// One run of a disk move's current phase.

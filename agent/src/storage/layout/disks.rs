@@ -7,8 +7,8 @@ use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
 use super::{DISK, ROOT, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
+use crate::backend::{CachedImage, PoolDisk, PoolKey};
 use crate::disk::{DiskCopy, StorageError, StorageResult};
-use crate::storage::backend::{CachedImage, PoolDisk, PoolKey};
 use crate::storage::images::ImageStore;
 
 /// Source and destination of one disk copy.

@@ -13,9 +13,9 @@ use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
 use super::{CopyPlan, DISK, NVRAM, TPM, VmFiles, data_disk_file, disk};
+use crate::backend::{PoolDisk, PoolKey};
 use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, make_dir};
-use crate::storage::backend::{PoolDisk, PoolKey};
 use crate::storage::images::ImageStore;
 
 const OUTGOING: &str = "outgoing";

@@ -18,9 +18,9 @@ use novacron_protocol::{ByteCount, Name, OperationId, VmId};
 use super::firmware::FirmwareState;
 use super::shared::retained_key;
 use super::{NVRAM, TPM, VmFiles, disk};
+use crate::backend::{PoolDisk, PoolKey};
 use crate::disk::{DiskLocation, StorageResult, qemu_img};
 use crate::files::{self, Fsync};
-use crate::storage::backend::{PoolDisk, PoolKey};
 
 const RECORD: &str = "restore";
 const RECORD_FORMAT: u16 = 1;

@@ -16,9 +16,9 @@ use uuid::Uuid;
 use super::disks::is_stored_as;
 use super::replicas::{REPLICAS, file_name};
 use super::{NVRAM, RETAINED, ROOT, TPM, VmFiles, is_deleted_with_vm};
+use crate::backend::{PoolDisk, PoolKey};
 use crate::disk::{StorageError, StorageResult, qemu_img};
 use crate::files;
-use crate::storage::backend::{PoolDisk, PoolKey};
 
 /// Files in a VM's directory that a guest may need in order to boot from its disks.
 const FIRMWARE_STATE: &[&str] = &[NVRAM, TPM];

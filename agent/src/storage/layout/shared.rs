@@ -16,12 +16,12 @@ use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 
 use super::{COPYING, FirmwareState, NVRAM, RETAINED, ROOT, STATE, TPM, VmFiles, pools_in};
-use crate::disk::rbd::fencing;
+use crate::backend::rbd::fencing;
+use crate::backend::{PoolKey, StorageBackend};
 use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, Fsync};
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult, path_map};
-use crate::storage::backend::{PoolKey, StorageBackend};
 use crate::storage::images::ImageStore;
 
 /// Local file with the epoch in which the local state was last known to be current.

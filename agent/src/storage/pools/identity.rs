@@ -18,9 +18,9 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 use uuid::Uuid;
 
+use crate::backend::{PoolKey, StorageBackend};
 use crate::disk::StorageError;
 use crate::files::{self, Fsync};
-use crate::storage::backend::{PoolKey, StorageBackend};
 
 /// Name of the file that lists the local directories used so far, one per line.
 const LIST: &str = "disk-dirs";

@@ -16,9 +16,9 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{ENDING, VolumeStore};
+use crate::backend::PoolKey;
 use crate::blocking;
 use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
-use crate::storage::backend::PoolKey;
 
 /// The moves that are running, or whose failure nobody has been told.
 pub(super) type VolumeMoves = Arc<Mutex<BTreeMap<VolumeId, (VolumeRequest, MoveResult)>>>;

@@ -6,9 +6,9 @@ use std::process::{Command, Stdio};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use novacron_agent::backend::directory::DirectoryBackend;
+use novacron_agent::backend::{CachedImage, PoolKey, StorageBackend};
 use novacron_agent::disk::DiskLocation;
-use novacron_agent::storage::backend::directory::DirectoryBackend;
-use novacron_agent::storage::backend::{CachedImage, PoolKey, StorageBackend};
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_protocol::{ByteCount, Digest};
 use novacron_tests::lab::process;
@@ -194,7 +194,7 @@ mod integrations {
     use std::env;
     use std::os::fd::AsFd as _;
 
-    use novacron_agent::storage::backend::rbd::RbdBackend;
+    use novacron_agent::backend::rbd::RbdBackend;
     use novacron_tests::lab::ceph::Ceph;
     use novacron_tests::lab::hypervisor::Driver;
     use novacron_tests::lab::testing::{self, CpuLoad};

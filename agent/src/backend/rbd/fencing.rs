@@ -17,7 +17,8 @@ use std::fmt;
 
 use novacron_protocol::VmId;
 
-use super::{RbdImage, RbdPool};
+use super::image::RbdImage;
+use super::pool::RbdPool;
 use crate::disk::{StorageError, StorageResult};
 
 /// One year. With Ceph's default, a host that is frozen for an hour could write again.

@@ -9,8 +9,10 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::{CallError, CallResult, ownership};
+use crate::backend::rbd::fencing;
+use crate::backend::rbd::image::RbdImage;
+use crate::backend::rbd::pool::{RUNTIME_DIR, runtime_file};
 use crate::disk::DiskLocation;
-use crate::disk::rbd::{RUNTIME_DIR, RbdImage, fencing, runtime_file};
 use crate::files::{self, Fsync};
 use crate::hypervisor::domain_xml::source;
 

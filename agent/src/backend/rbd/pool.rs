@@ -3,14 +3,9 @@
 //! The programs and `qemu-img` read the monitors and the key from files in [`RUNTIME_DIR`], so the
 //! key is never on a command line. All calls block.
 
-mod command;
-pub mod fencing;
-mod image;
-
 use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::{fmt, fs};
 
 use base64::Engine as _;
@@ -20,11 +15,9 @@ use novacron_protocol::{ByteCount, ObjectId};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
+use super::command::{CephCommand, local};
 use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, Fsync};
-use command::{CephCommand, local};
-
-pub use image::RbdImage;
 
 /// Directory for files that must not outlast a reboot.
 pub(crate) const RUNTIME_DIR: &str = "/run/novacron/ceph";
@@ -54,10 +47,6 @@ pub struct RbdPool {
 }
 
 impl RbdPool {
-    pub fn image(self: &Arc<Self>, name: impl Into<String>) -> RbdImage {
-        RbdImage { pool: Arc::clone(self), name: name.into() }
-    }
-
     /// Writes the files that all other operations need. Only root can read them.
     pub(crate) fn configure(&self, key: &CephKey) -> StorageResult<()> {
         let (monitors, key_file) = (self.monitors.join(","), self.file("key"));
@@ -102,7 +91,7 @@ impl RbdPool {
     }
 
     /// Lists the keys in the key-value map (omap) of a RADOS object, which need not exist.
-    fn keys(&self, object: &str) -> StorageResult<Vec<String>> {
+    pub(super) fn keys(&self, object: &str) -> StorageResult<Vec<String>> {
         let listed = self.rados(&["listomapkeys", object]).if_found()?.unwrap_or_default();
         Ok(listed.lines().map(str::to_owned).collect())
     }
@@ -131,17 +120,17 @@ impl RbdPool {
         self.rados(&["rm", "--force-full", object]).if_found().map(drop)
     }
 
-    fn rados(&self, args: &[&str]) -> CephCommand {
+    pub(super) fn rados(&self, args: &[&str]) -> CephCommand {
         self.command("rados", &[&["--pool", self.name.as_str()], args].concat())
     }
 
-    fn command(&self, program: &str, args: &[&str]) -> CephCommand {
+    pub(super) fn command(&self, program: &str, args: &[&str]) -> CephCommand {
         let mut command = Command::new(program);
         command.arg("--conf").arg(self.file("conf")).args(["--id", &self.user]).args(args);
         CephCommand::new(command)
     }
 
-    fn file(&self, extension: &str) -> PathBuf {
+    pub(super) fn file(&self, extension: &str) -> PathBuf {
         runtime_file(self.id, extension)
     }
 }

@@ -7,8 +7,8 @@ use novacron_protocol::ByteCount;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::RbdPool;
 use super::command::{CephCommand, optional};
+use super::pool::RbdPool;
 use crate::disk::{StorageError, StorageResult};
 
 /// Set explicitly, because a cluster's default may lack the lock.
@@ -183,4 +183,10 @@ impl fmt::Display for RbdImage {
 
 fn size_option(size: ByteCount) -> String {
     format!("--size={}B", size.round_up(ByteCount::SECTOR).0)
+}
+
+impl RbdPool {
+    pub fn image(self: &Arc<Self>, name: impl Into<String>) -> RbdImage {
+        RbdImage { pool: Arc::clone(self), name: name.into() }
+    }
 }

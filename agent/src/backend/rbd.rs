@@ -3,6 +3,11 @@
 //! A disk is the raw image `novacron.<folder>.<file>`. The records of a folder are values of one
 //! RADOS object. Images with other names are never touched, so other software can share the pool.
 
+mod command;
+pub mod fencing;
+mod image;
+pub mod pool;
+
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -11,9 +16,10 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::storage::pool::{DesiredPool, PoolBackend, PoolSpace};
 use uuid::Uuid;
 
+use self::fencing::record_object;
+use self::image::RbdImage;
+use self::pool::RbdPool;
 use super::{CachedImage, PoolKey, StorageBackend};
-use crate::disk::rbd::fencing::record_object;
-use crate::disk::rbd::{RbdImage, RbdPool};
 use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
 
 /// Folder of the imported base images, which are named by their digest.
