@@ -11,9 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use novacron_protocol::storage::image::ImageFile;
-use novacron_protocol::storage::pool::{LockSupport, PoolSpace};
-use novacron_protocol::{ByteCount, Name};
+use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolBackend, PoolSpace};
+use novacron_protocol::{ByteCount, Name, ObjectId};
 
+use self::directory::DirectoryBackend;
+use crate::disk::native::NetworkSource;
 use crate::disk::{DiskLocation, StorageResult, tuning};
 
 /// Name of a disk or record in a pool.
@@ -29,6 +31,28 @@ impl PoolKey {
     pub fn new(folder: impl fmt::Display, file: impl Into<String>) -> Self {
         Self { folder: folder.to_string(), file: file.into() }
     }
+}
+
+/// Opens the backend of `pool`. `resolve` turns a pool's path into a directory of this host.
+pub(crate) fn open(
+    pool: &DesiredPool,
+    resolve: impl Fn(&str) -> StorageResult<PathBuf>,
+) -> StorageResult<Arc<dyn StorageBackend>> {
+    Ok(match &pool.backend {
+        PoolBackend::LocalDirectory { path } => Arc::new(DirectoryBackend::local(resolve(path)?)),
+        PoolBackend::SharedDirectory { path } => Arc::new(DirectoryBackend::shared(resolve(path)?)),
+        PoolBackend::Rbd { .. } => Arc::new(rbd::RbdBackend::new(pool)?),
+    })
+}
+
+/// Returns the disk that a domain's `source` names, if a backend knows its protocol.
+pub(crate) fn locate(source: &NetworkSource) -> Option<DiskLocation> {
+    rbd::locate(source)
+}
+
+/// Deletes the keys that this host holds for a pool that it no longer uses.
+pub(crate) fn forget(pool: ObjectId) {
+    rbd::forget(pool);
 }
 
 /// An image file and its path in this host's image cache.

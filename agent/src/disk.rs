@@ -3,6 +3,7 @@
 pub mod link;
 mod location;
 pub(crate) mod mirror_target;
+pub mod native;
 pub(crate) mod nbd;
 pub mod qemu_img;
 pub(crate) mod snapshot_image;

@@ -489,7 +489,7 @@ mod tests {
     #[test]
     fn user_data_and_keys_are_readable_only_with_the_journal_key() {
         use novacron_protocol::ObjectId;
-        use novacron_protocol::storage::pool::{CephKey, DesiredPool, PoolBackend};
+        use novacron_protocol::storage::pool::{DesiredPool, PoolBackend, PoolSecret};
 
         let dir = tempfile::tempdir().unwrap();
         let mut change = set(1, &[1]);
@@ -499,7 +499,7 @@ mod tests {
         let pool =
             DesiredPool::new(ObjectId::from_uuid(Uuid::nil()), "a".parse().unwrap(), backend);
         desired.pools =
-            vec![DesiredPool { key: Some(CephKey("root-password".to_owned())), ..pool }];
+            vec![DesiredPool { key: Some(PoolSecret("root-password".to_owned())), ..pool }];
         persist(&mut open(dir.path()).unwrap().0, &change, SIGNATURE);
         let stored = fs::read(dir.path().join("store/db")).unwrap();
         assert!(!String::from_utf8_lossy(&stored).contains("root-password"));

@@ -4,22 +4,21 @@
 //! RADOS object. Images with other names are never touched, so other software can share the pool.
 
 mod command;
-pub mod fencing;
 mod image;
-pub mod pool;
+mod pool;
 
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use novacron_protocol::ByteCount;
 use novacron_protocol::storage::pool::{DesiredPool, PoolBackend, PoolSpace};
+use novacron_protocol::{ByteCount, ObjectId};
 use uuid::Uuid;
 
-use self::fencing::record_object;
 use self::image::RbdImage;
-use self::pool::RbdPool;
+use self::pool::{RbdPool, record_object};
 use super::{CachedImage, PoolKey, StorageBackend};
+use crate::disk::native::{NativeDisk as _, NetworkSource};
 use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
 
 /// Folder of the imported base images, which are named by their digest.
@@ -100,7 +99,7 @@ impl StorageBackend for RbdBackend {
     }
 
     fn locate(&self, key: &PoolKey) -> DiskLocation {
-        DiskLocation::Rbd(self.image(key))
+        DiskLocation::Native(Arc::new(self.image(key)))
     }
 
     fn list(&self, folder: &str) -> StorageResult<Vec<String>> {
@@ -136,10 +135,7 @@ impl StorageBackend for RbdBackend {
         _base: Option<&CachedImage>,
         should_abort: &dyn Fn() -> bool,
     ) -> StorageResult<()> {
-        let size = match from {
-            DiskLocation::File(path) => qemu_img::size_of(path)?,
-            DiskLocation::Rbd(image) => image.size()?,
-        };
+        let size = from.size()?;
         let ((source, format), image) = (from.qemu_name(), self.image(key));
         self.build(&image, |draft| {
             draft.create(size)?;
@@ -194,6 +190,20 @@ impl StorageBackend for RbdBackend {
     fn write_record(&self, key: &PoolKey, content: Option<&[u8]>) -> StorageResult<()> {
         self.pool.set_value(&record_object(&key.folder), &key.file, content)
     }
+}
+
+/// Returns the image that `source` describes, if it is one. It needs no monitors to be operated on.
+pub(super) fn locate(source: &NetworkSource) -> Option<DiskLocation> {
+    let (pool, image) =
+        source.name.split_once('/').filter(|_| source.protocol == image::PROTOCOL)?;
+    let (id, monitors, user) = (source.secret, source.hosts.clone(), source.user.clone());
+    let pool = Arc::new(RbdPool { id, monitors, name: pool.to_owned(), user });
+    Some(DiskLocation::Native(Arc::new(pool.image(image))))
+}
+
+/// Deletes this host's files about the storage pool `id`, if there are any.
+pub(super) fn forget(id: ObjectId) {
+    RbdPool::forget(id);
 }
 
 /// Copies a disk into the new image `to`.

@@ -1,20 +1,20 @@
-//! The location of a disk: a file or an RBD image.
+//! The location of a disk: a file, or a disk in a backend's own format.
 
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::link::{self, DiskFormat};
+use super::native::NativeDisk;
 use super::{StorageError, StorageResult};
-use crate::backend::rbd::image::RbdImage;
 
 /// Where QEMU finds a disk.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskLocation {
     /// A qcow2 file, or a [link] to the disk of an adopted domain.
     File(PathBuf),
-    /// A raw image in Ceph.
-    Rbd(RbdImage),
+    Native(Arc<dyn NativeDisk>),
 }
 
 impl DiskLocation {
@@ -22,27 +22,28 @@ impl DiskLocation {
     pub fn file(&self) -> Option<&Path> {
         match self {
             Self::File(path) => Some(path),
-            Self::Rbd(_) => None,
+            Self::Native(_) => None,
         }
     }
 
-    /// Returns the RBD image, if the disk is one.
-    pub fn image(&self) -> Option<&RbdImage> {
+    /// Returns the disk, unless it is a file.
+    pub fn native(&self) -> Option<&dyn NativeDisk> {
         match self {
             Self::File(_) => None,
-            Self::Rbd(image) => Some(image),
+            Self::Native(disk) => Some(&**disk),
         }
     }
 
-    /// Returns a name that also tells apart images in Ceph clusters with equal pool names.
+    /// Returns a name that also tells apart disks in storage systems with equal names.
     pub(crate) fn unique_name(&self) -> String {
-        self.image().map_or_else(|| self.to_string(), |image| format!("{}/{image}", image.pool.id))
+        self.native()
+            .map_or_else(|| self.to_string(), |disk| format!("{}/{disk}", disk.identity().0))
     }
 
     /// Returns the disk's path, for an operation that works only on files.
     ///
     /// # Errors
-    /// If the disk is an RBD image.
+    /// If the disk is no file.
     pub fn require_file(&self) -> StorageResult<&Path> {
         self.file().ok_or_else(|| StorageError::Refused(format!("disk {self} is not a file")))
     }
@@ -58,7 +59,7 @@ impl DiskLocation {
     pub fn qemu_name(&self) -> (OsString, DiskFormat) {
         match self.resolve() {
             (Self::File(path), format) => (path.into(), format),
-            (Self::Rbd(image), format) => (image.qemu_name().into(), format),
+            (Self::Native(disk), format) => (disk.qemu_name().into(), format),
         }
     }
 }
@@ -73,7 +74,7 @@ impl fmt::Display for DiskLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => write!(f, "{}", path.display()),
-            Self::Rbd(image) => write!(f, "{image}"),
+            Self::Native(disk) => write!(f, "{disk}"),
         }
     }
 }

@@ -251,7 +251,7 @@ impl QemuNbd {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
         let (child, _parent) = spawn_dependent(command)
             .map_err(|error| io::Error::other(format!("cannot run qemu-nbd: {error}")))?;
-        let grace = disk.image().map_or(Duration::ZERO, |_| STOP_TIMEOUT);
+        let grace = disk.native().map_or(Duration::ZERO, |_| STOP_TIMEOUT);
         let mut server = Self { child, grace, dir, _parent };
         let deadline = Instant::now() + START_TIMEOUT;
         while let Err(error) = server.connect() {

@@ -1,8 +1,33 @@
-//! Snapshots of disks that no guest has open.
+//! The size and snapshots of a disk, whatever its format.
 
+use novacron_protocol::ByteCount;
+
+use super::native::NativeDisk;
 use super::{DiskLocation, StorageResult, qemu_img};
 
 impl DiskLocation {
+    pub(crate) fn size(&self) -> StorageResult<ByteCount> {
+        self.native().map_or_else(|| qemu_img::size_of(self.require_file()?), NativeDisk::size)
+    }
+
+    /// Whether the disk, which may be in use, has the snapshot `name`. `None` if it is unreadable.
+    pub(crate) fn has_snapshot(&self, name: &str) -> Option<bool> {
+        match self {
+            Self::File(file) => qemu_img::has_snapshot(file, name),
+            Self::Native(disk) => Some(disk.snapshots().ok()?.iter().any(|found| found == name)),
+        }
+    }
+
+    /// Whether a disk that no guest has open has any snapshot.
+    pub(crate) fn has_snapshots(&self) -> StorageResult<bool> {
+        Ok(match self {
+            Self::File(file) => {
+                qemu_img::query(&["info"], file).is_ok_and(|info| info.get("snapshots").is_some())
+            }
+            Self::Native(disk) => !disk.snapshots()?.is_empty(),
+        })
+    }
+
     /// Creates the snapshot `name` of a disk that no guest has open.
     ///
     /// # Errors
@@ -10,7 +35,7 @@ impl DiskLocation {
     pub fn add_snapshot(&self, name: &str) -> StorageResult<()> {
         match self {
             Self::File(file) => qemu_img::add_snapshot(file, name),
-            Self::Rbd(image) => image.add_snapshot(name),
+            Self::Native(disk) => disk.add_snapshot(name),
         }
     }
 
@@ -21,7 +46,7 @@ impl DiskLocation {
     pub fn revert(&self, name: &str) -> StorageResult<()> {
         match self {
             Self::File(file) => qemu_img::apply_snapshot(file, name),
-            Self::Rbd(image) => image.revert(name),
+            Self::Native(disk) => disk.revert(name),
         }
     }
 
@@ -33,7 +58,7 @@ impl DiskLocation {
         match self {
             Self::File(file) if qemu_img::has_snapshot(file, name) == Some(false) => Ok(()),
             Self::File(file) => qemu_img::remove_snapshot(file, name),
-            Self::Rbd(image) => image.remove_snapshot(name),
+            Self::Native(disk) => disk.remove_snapshot(name),
         }
     }
 }

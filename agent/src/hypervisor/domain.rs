@@ -207,7 +207,7 @@ impl DomainDisk {
     pub fn writable(location: DiskLocation) -> Self {
         Self {
             kind: DiskKind::Writable,
-            format: location.image().map_or(DiskFormat::Qcow2, |_| DiskFormat::Raw),
+            format: location.native().map_or(DiskFormat::Qcow2, |_| DiskFormat::Raw),
             location,
             is_linked: false,
             is_shared: false,

@@ -15,16 +15,14 @@ use std::{io, iter, thread};
 
 use identity::LocalDirs;
 pub(crate) use identity::{PoolFault, token_key};
-use novacron_protocol::storage::pool::{DesiredPool, DiskCache, LockSupport, PoolBackend};
+use novacron_protocol::storage::pool::{DesiredPool, DiskCache, LockSupport};
 use novacron_protocol::{Name, ObjectId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::backend::directory::DirectoryBackend;
-use crate::backend::rbd::RbdBackend;
-use crate::backend::rbd::pool::RbdPool;
-use crate::backend::{PoolDisk, PoolKey, StorageBackend};
+use crate::backend::{self, PoolDisk, PoolKey, StorageBackend};
 use crate::blocking;
 use crate::disk::{StorageError, StorageResult};
 
@@ -97,7 +95,7 @@ impl StoragePools {
             (new.name.clone(), Arc::new(HostPool { desired: new.clone(), backend, checked }))
         };
         let old = pools.values().map(|pool| pool.desired.id);
-        old.filter(|id| desired.iter().all(|new| new.id != *id)).for_each(RbdPool::forget);
+        old.filter(|id| desired.iter().all(|new| new.id != *id)).for_each(backend::forget);
         *pools = desired.iter().map(entry).collect();
         self.mounted.send_if_modified(|mounted| {
             let before = mounted.len();
@@ -113,11 +111,7 @@ impl StoragePools {
             }
             dir => Ok(dir),
         };
-        Ok(match &pool.backend {
-            PoolBackend::LocalDirectory { path } => Arc::new(DirectoryBackend::local(dir(path)?)),
-            PoolBackend::SharedDirectory { path } => Arc::new(DirectoryBackend::shared(dir(path)?)),
-            PoolBackend::Rbd { .. } => Arc::new(RbdBackend::new(pool)?),
-        })
+        backend::open(pool, dir)
     }
 
     fn get(&self, name: &Name) -> StorageResult<Arc<HostPool>> {

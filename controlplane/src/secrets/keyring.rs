@@ -15,7 +15,7 @@ use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
 use novacron_protocol::scheduling::cloud::{CloudCredentials, DesiredCloud};
-use novacron_protocol::storage::pool::{CephKey, DesiredPool};
+use novacron_protocol::storage::pool::{DesiredPool, PoolSecret};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Digest, MemberId};
@@ -163,7 +163,7 @@ impl Keyring {
     /// Decrypts the key of a storage pool for a host.
     pub(crate) fn open_pool(&self, pool: &mut DesiredPool) -> Result<(), KeyringError> {
         if let Some(sealed) = pool.sealed.take() {
-            pool.key = Some(CephKey(into_text(self.open_cached(SealPurpose::Pool, &sealed)?)?));
+            pool.key = Some(PoolSecret(into_text(self.open_cached(SealPurpose::Pool, &sealed)?)?));
         }
         Ok(())
     }

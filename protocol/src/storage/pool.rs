@@ -50,6 +50,24 @@ impl PoolBackend {
         !matches!(self, Self::LocalDirectory { .. })
     }
 
+    /// Whether the storage itself cuts off a previous host. Otherwise only file locks do.
+    pub const fn fences_writers(&self) -> bool {
+        matches!(self, Self::Rbd { .. })
+    }
+
+    /// Whether hosts need [`PoolSettings::key`] to use the pool.
+    pub const fn needs_key(&self) -> bool {
+        matches!(self, Self::Rbd { .. })
+    }
+
+    /// Identifies the storage, leaving out the addresses that lead to it, which may change.
+    pub fn location(&self) -> (&'static str, &str) {
+        match self {
+            Self::LocalDirectory { path } | Self::SharedDirectory { path } => (self.kind(), path),
+            Self::Rbd { pool, .. } => (self.kind(), pool.as_str()),
+        }
+    }
+
     /// The backend's name in the API, such as `shared-directory`.
     pub fn kind(&self) -> &'static str {
         self.into()
@@ -76,11 +94,11 @@ impl fmt::Display for PoolBackend {
 /// A Ceph user's key in base64, as `ceph auth get-key` prints it. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct CephKey(pub String);
+pub struct PoolSecret(pub String);
 
-impl fmt::Debug for CephKey {
+impl fmt::Debug for PoolSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CephKey(..)")
+        f.write_str("PoolSecret(..)")
     }
 }
 
@@ -108,7 +126,7 @@ pub struct PoolSettings {
     /// The Ceph user's key. Write-only; an update that omits it keeps the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, max_length = 128))]
-    pub key: Option<CephKey>,
+    pub key: Option<PoolSecret>,
 }
 
 impl PoolSettings {
@@ -215,7 +233,7 @@ pub struct DesiredPool {
     /// The control plane reads this back after it was restored from a backup.
     pub host_labels: Labels,
     /// `None` until a member has decrypted `sealed`, and for a pool without a key.
-    pub key: Option<CephKey>,
+    pub key: Option<PoolSecret>,
     /// The encrypted key. It is never sent to a host.
     pub sealed: Option<Sealed>,
     /// The random value that is stored in a shared pool and identifies its storage. While it is
@@ -406,7 +424,7 @@ mod tests {
         let labels = ["a", "b"].map(|key| format!("{}={name}", key.repeat(63)));
         let pool = DesiredPool {
             host_labels: Labels::from_pairs(labels.iter().map(String::as_str)).unwrap(),
-            key: Some(CephKey("x".repeat(128))),
+            key: Some(PoolSecret("x".repeat(128))),
             token: Some(ObjectId::from_uuid(id)),
             ..DesiredPool::new(ObjectId::from_uuid(id), name.clone(), rbd(&"x".repeat(64)))
         };

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::storage::pool::{CephKey, DesiredPool, PoolBackend};
+use novacron_protocol::storage::pool::{DesiredPool, PoolBackend, PoolSecret};
 
 use super::Lab;
 use super::namespace::NetNamespace;
@@ -68,7 +68,7 @@ impl Ceph {
         let monitors = vec![ADDRESS.to_owned()];
         let backend = PoolBackend::Rbd { monitors, pool: POOL.parse()?, user: USER.parse()? };
         let id = fs::read_to_string(self.dir.join("osd/fsid"))?.trim().parse()?;
-        let key = CephKey(fs::read_to_string(self.key_file())?.trim().to_owned());
+        let key = PoolSecret(fs::read_to_string(self.key_file())?.trim().to_owned());
         Ok(DesiredPool { key: Some(key), ..DesiredPool::new(id, "ceph".parse()?, backend) })
     }
 

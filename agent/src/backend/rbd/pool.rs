@@ -3,24 +3,22 @@
 //! The programs and `qemu-img` read the monitors and the key from files in [`RUNTIME_DIR`], so the
 //! key is never on a command line. All calls block.
 
-use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fmt, fs};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use novacron_protocol::storage::pool::{CephKey, PoolSpace};
+use novacron_protocol::storage::pool::{PoolSecret, PoolSpace};
 use novacron_protocol::{ByteCount, ObjectId};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use super::command::{CephCommand, local};
+use crate::disk::native::RUNTIME_DIR;
 use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, Fsync};
 
-/// Directory for files that must not outlast a reboot.
-pub(crate) const RUNTIME_DIR: &str = "/run/novacron/ceph";
 /// Client options; timeouts are in seconds. Without timeouts, a request waits forever if an OSD is
 /// down or the pool is full. Logging is off because it quotes a malformed key.
 const OPTIONS: &str = "\
@@ -34,21 +32,21 @@ rados_mon_op_timeout = 30
 rados_osd_op_timeout = 30
 ";
 
-/// The Ceph pool of a storage pool. Values are compared by `id`, because monitors may change.
+/// The Ceph pool of a storage pool.
 #[derive(Debug, Clone)]
-pub struct RbdPool {
+pub(super) struct RbdPool {
     /// Id of the storage pool, and of the libvirt secret that holds its key.
-    pub id: ObjectId,
+    pub(super) id: ObjectId,
     /// Each is `HOST` or `HOST:PORT`, with an IPv6 address in brackets.
-    pub monitors: Vec<String>,
-    pub name: String,
+    pub(super) monitors: Vec<String>,
+    pub(super) name: String,
     /// The Ceph user, without `client.`.
-    pub user: String,
+    pub(super) user: String,
 }
 
 impl RbdPool {
     /// Writes the files that all other operations need. Only root can read them.
-    pub(crate) fn configure(&self, key: &CephKey) -> StorageResult<()> {
+    pub(super) fn configure(&self, key: &PoolSecret) -> StorageResult<()> {
         let (monitors, key_file) = (self.monitors.join(","), self.file("key"));
         let config =
             format!("[global]\nmon_host = {monitors}\nkeyfile = {}\n{OPTIONS}", key_file.display());
@@ -59,24 +57,24 @@ impl RbdPool {
     }
 
     /// Deletes this host's files about the storage pool `id`, if there are any.
-    pub(crate) fn forget(id: ObjectId) {
+    pub(super) fn forget(id: ObjectId) {
         for extension in ["key", "conf"] {
             let _ = files::remove(&runtime_file(id, extension));
         }
     }
 
     /// Returns the configured key as the bytes that libvirt expects.
-    pub(crate) fn key(&self) -> StorageResult<Vec<u8>> {
+    pub(super) fn key(&self) -> StorageResult<Vec<u8>> {
         let key = BASE64_STANDARD.decode(fs::read(self.file("key")).map_err(local)?);
         key.map_err(|_| StorageError::Refused("the Ceph key is not base64".to_owned()))
     }
 
-    pub(crate) fn image_names(&self) -> StorageResult<Vec<String>> {
+    pub(super) fn image_names(&self) -> StorageResult<Vec<String>> {
         self.command("rbd", &["ls", &self.name]).json()
     }
 
     /// Measures the pool in bytes before replication, within its quota.
-    pub(crate) fn space(&self) -> StorageResult<PoolSpace> {
+    pub(super) fn space(&self) -> StorageResult<PoolSpace> {
         let report: Value = self.command("ceph", &["df", "detail"]).json()?;
         let mut pools = report["pools"].as_array().into_iter().flatten();
         let space = pools.find(|pool| pool["name"] == self.name).and_then(|pool| {
@@ -97,14 +95,14 @@ impl RbdPool {
     }
 
     /// Reads one value of an object's key-value map.
-    pub(crate) fn value(&self, object: &str, key: &str) -> StorageResult<Option<Vec<u8>>> {
+    pub(super) fn value(&self, object: &str, key: &str) -> StorageResult<Option<Vec<u8>>> {
         let file = NamedTempFile::new_in(RUNTIME_DIR).map_err(local)?;
         let get = self.rados(&["getomapval", object, key, &file.path().to_string_lossy()]);
         get.if_found()?.map(|_| fs::read(&file).map_err(local)).transpose()
     }
 
     /// Atomically replaces one value of an object's key-value map. `None` deletes it.
-    pub(crate) fn set_value(
+    pub(super) fn set_value(
         &self,
         object: &str,
         key: &str,
@@ -116,7 +114,7 @@ impl RbdPool {
         }
     }
 
-    pub(crate) fn remove_object(&self, object: &str) -> StorageResult<()> {
+    pub(super) fn remove_object(&self, object: &str) -> StorageResult<()> {
         self.rados(&["rm", "--force-full", object]).if_found().map(drop)
     }
 
@@ -135,27 +133,12 @@ impl RbdPool {
     }
 }
 
-/// Returns the path of a file about a pool or VM in [`RUNTIME_DIR`].
-pub(crate) fn runtime_file(id: impl fmt::Display, extension: &str) -> PathBuf {
+/// Returns the path of a file about a pool in [`RUNTIME_DIR`].
+fn runtime_file(id: impl fmt::Display, extension: &str) -> PathBuf {
     Path::new(RUNTIME_DIR).join(format!("{id}.{extension}"))
 }
 
-impl Ord for RbdPool {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.id.cmp(&other.id)
-    }
+/// Returns the name of the RADOS object that holds the records of a VM or another folder.
+pub(super) fn record_object(folder: impl fmt::Display) -> String {
+    format!("novacron.{folder}")
 }
-
-impl PartialOrd for RbdPool {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for RbdPool {
-    fn eq(&self, other: &Self) -> bool {
-        self.id == other.id
-    }
-}
-
-impl Eq for RbdPool {}

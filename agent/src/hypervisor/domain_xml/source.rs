@@ -1,25 +1,25 @@
-//! Writes and reads the `source` element of a disk, which names a file or an RBD image.
+//! Writes and reads the `source` element of a disk, which names a file or a native disk.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use roxmltree::{Document, Node};
 
-use crate::backend::rbd::pool::RbdPool;
+use crate::backend;
 use crate::disk::DiskLocation;
+use crate::disk::native::{NativeDisk, NetworkSource};
 use crate::hypervisor::xml::{XmlWriter, element};
 
 /// Returns the `type` attribute of the `disk` element.
 pub(crate) const fn disk_type(location: &DiskLocation) -> &'static str {
     match location {
         DiskLocation::File(_) => "file",
-        DiskLocation::Rbd(_) => "network",
+        DiskLocation::Native(_) => "network",
     }
 }
 
 /// Writes the element. `is_shared` keeps libvirt from changing the owner of a file.
 pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, location: &DiskLocation, is_shared: bool) {
-    let DiskLocation::Rbd(image) = location else {
+    let Some(source) = location.native().map(NativeDisk::source) else {
         let file = location.to_string();
         if !is_shared {
             return xml.empty("source", &[("file", &file)]);
@@ -28,36 +28,37 @@ pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, location: &DiskLocation
         xml.empty("seclabel", &[("model", "dac"), ("relabel", "no")]);
         return xml.close("source");
     };
-    xml.open("source", &[("protocol", "rbd"), ("name", &image.to_string())]);
-    for monitor in &image.pool.monitors {
-        let split = monitor.rsplit_once(':').filter(|_| !monitor.ends_with(']'));
-        let host = split.map_or(monitor.as_str(), |(host, _)| host);
+    xml.open("source", &[("protocol", &source.protocol), ("name", &source.name)]);
+    for address in &source.hosts {
+        let split = address.rsplit_once(':').filter(|_| !address.ends_with(']'));
+        let host = split.map_or(address.as_str(), |(host, _)| host);
         let mut attributes = vec![("name", host.trim_matches(['[', ']']))];
         attributes.extend(split.map(|(_, port)| ("port", port)));
         xml.empty("host", &attributes);
     }
-    xml.open("auth", &[("username", &image.pool.user)]);
-    xml.empty("secret", &[("type", "ceph"), ("uuid", &image.pool.id.to_string())]);
+    xml.open("auth", &[("username", &source.user)]);
+    xml.empty("secret", &[("type", &source.secret_type), ("uuid", &source.secret.to_string())]);
     xml.close("auth");
     xml.close("source");
 }
 
-/// Returns the source of a `disk` or `mirror` element. An RBD image lacks its monitors, so it can
+/// Returns the source of a `disk` or `mirror` element. A native disk lacks its hosts, so it can
 /// be compared and operated on, but not rendered.
 pub(crate) fn of_node(disk: Node<'_, '_>) -> Option<DiskLocation> {
     let source = element(disk, "source")?;
-    if source.attribute("protocol") != Some("rbd") {
+    let Some(protocol) = source.attribute("protocol") else {
         return source.attribute("file").map(|file| DiskLocation::File(file.into()));
-    }
-    let (pool, image) = source.attribute("name")?.split_once('/')?;
+    };
     let auth = element(source, "auth").or_else(|| element(disk, "auth"))?;
-    let pool = Arc::new(RbdPool {
-        id: element(auth, "secret")?.attribute("uuid")?.parse().ok()?,
-        monitors: Vec::new(),
-        name: pool.to_owned(),
+    let secret = element(auth, "secret")?;
+    backend::locate(&NetworkSource {
+        protocol: protocol.to_owned(),
+        name: source.attribute("name")?.to_owned(),
+        hosts: Vec::new(),
         user: auth.attribute("username")?.to_owned(),
-    });
-    Some(DiskLocation::Rbd(pool.image(image)))
+        secret_type: secret.attribute("type")?.to_owned(),
+        secret: secret.attribute("uuid")?.parse().ok()?,
+    })
 }
 
 /// Returns the file of a `disk` element, if it was rendered as shared.
@@ -82,13 +83,15 @@ mod tests {
 
     #[test]
     fn rbd_source_is_valid_and_read_back_from_libvirt() {
-        let pool = Arc::new(RbdPool {
-            id: "0191e7a0-0000-7000-8000-000000000009".parse().unwrap(),
-            monitors: ["a.example", "[fd00::1]", "[fd00::2]:3300"].map(str::to_owned).into(),
-            name: "vms".to_owned(),
+        let source = NetworkSource {
+            protocol: "rbd".to_owned(),
+            name: "vms/disk".to_owned(),
+            hosts: ["a.example", "[fd00::1]", "[fd00::2]:3300"].map(str::to_owned).into(),
             user: "novacron".to_owned(),
-        });
-        let (location, mut spec) = (DiskLocation::Rbd(pool.image("disk")), domain_spec(77));
+            secret_type: "ceph".to_owned(),
+            secret: "0191e7a0-0000-7000-8000-000000000009".parse().unwrap(),
+        };
+        let (location, mut spec) = (backend::locate(&source).unwrap(), domain_spec(77));
         spec.disks = vec![DomainDisk::writable(location.clone())];
         let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
         let xml = domain_xml::render(&spec, DomainType::Test);

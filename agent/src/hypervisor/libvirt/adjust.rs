@@ -141,7 +141,7 @@ fn adjust_disks(
                     let grown = match &disk.location {
                         DiskLocation::File(path) if !path.exists() => Ok(()),
                         DiskLocation::File(path) => qemu_img::grow(path, size),
-                        DiskLocation::Rbd(image) => image.grow(size),
+                        DiskLocation::Native(native) => native.grow(size),
                     };
                     grown.map_err(|error| CallError::Refused(format!("{field}: {error}")))?;
                 }

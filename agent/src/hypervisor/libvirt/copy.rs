@@ -115,7 +115,7 @@ impl Connection {
             copy.from = copy.from.resolve().0;
         }
         let _links = TargetLinks::substitute(vm, &mut open);
-        self.define_secrets(open.iter().filter_map(|copy| copy.to.image()))?;
+        self.define_secrets(&Vec::from_iter(open.iter().map(|copy| copy.to.clone())))?;
         let finish = || {
             // Freezing the guest's file systems flushed more data to disk. Mirror that data before
             // pausing the guest, to keep the pause short.

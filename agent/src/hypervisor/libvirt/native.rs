@@ -1,6 +1,6 @@
-//! Gives QEMU access to RBD images: libvirt secrets, and the steps of [`fencing`].
+//! Gives QEMU access to [native disks](NativeDisk): libvirt secrets, and the steps of fencing.
 
-use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use novacron_protocol::VmId;
@@ -9,66 +9,60 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::{CallError, CallResult, ownership};
-use crate::backend::rbd::fencing;
-use crate::backend::rbd::image::RbdImage;
-use crate::backend::rbd::pool::{RUNTIME_DIR, runtime_file};
 use crate::disk::DiskLocation;
+use crate::disk::native::{self, FenceStep, NativeDisk, NetworkSource, RUNTIME_DIR};
 use crate::files::{self, Fsync};
 use crate::hypervisor::domain_xml::source;
 
-/// File that holds the epoch with which this host has claimed the VM's images.
+/// File that holds the epoch with which this host has claimed the VM's disks.
 const EPOCH: &str = "epoch";
 /// File that exists while the VM's QEMU has started but is not recorded as a writer.
 const STARTING: &str = "starting";
 
 impl Connection {
-    /// See [`crate::hypervisor::Hypervisor::claim_disks`].
+    /// See [`crate::hypervisor::block::BlockDriver::claim_disks`].
     pub(super) fn claim_disks(
         &self,
         vm: VmId,
         epoch: u64,
         disks: &[DiskLocation],
     ) -> CallResult<()> {
-        let images: Vec<_> = disks.iter().filter_map(DiskLocation::image).cloned().collect();
-        if images.is_empty() {
+        if natives(disks).next().is_none() {
             return Ok(());
         }
-        fencing::claim(vm, epoch, &images)?;
+        native::fence(FenceStep::Claim, vm, epoch, natives(disks))?;
         let epoch = epoch.to_string();
         files::replace(&runtime_file(vm, EPOCH), epoch.as_bytes(), Fsync::No).map_err(failed)?;
-        self.define_secrets(&images)
+        self.define_secrets(disks)
     }
 
-    /// Gives libvirt the keys for `images`. It keeps them only in memory, and never reveals them.
-    pub(super) fn define_secrets<'a>(
-        &self,
-        images: impl IntoIterator<Item = &'a RbdImage>,
-    ) -> CallResult<()> {
-        for pool in images.into_iter().map(|image| &image.pool).collect::<BTreeSet<_>>() {
-            let id = pool.id;
+    /// Gives libvirt the keys for `disks`. It keeps them only in memory, and never reveals them.
+    pub(super) fn define_secrets(&self, disks: &[DiskLocation]) -> CallResult<()> {
+        for disk in natives(disks) {
+            let NetworkSource { secret, secret_type, .. } = disk.source();
             let xml = format!(
-                "<secret ephemeral='yes' private='yes'><uuid>{id}</uuid>\
-                 <usage type='ceph'><name>novacron-{id}</name></usage></secret>"
+                "<secret ephemeral='yes' private='yes'><uuid>{secret}</uuid>\
+                 <usage type='{secret_type}'><name>novacron-{secret}</name></usage></secret>"
             );
-            self.define_secret(&xml, &pool.key()?)?;
+            self.define_secret(&xml, &disk.secret()?)?;
         }
         Ok(())
     }
 
-    /// See [`crate::hypervisor::Hypervisor::record_writers`].
+    /// See [`crate::hypervisor::block::BlockDriver::record_writers`].
     pub(super) fn record_writers(&self, vm: VmId) -> CallResult<()> {
         let epoch = files::optional(fs::read_to_string(runtime_file(vm, EPOCH))).map_err(failed)?;
         let Some(epoch) = epoch else { return Ok(()) };
         let epoch = epoch.parse().map_err(|error| failed(io::Error::other(error)))?;
-        fencing::record_writers(vm, epoch, &self.rbd_images(vm)?)?;
+        native::fence(FenceStep::RecordWriters, vm, epoch, natives(&self.sources(vm)?))?;
         files::remove(&runtime_file(vm, STARTING)).map_err(failed)
     }
 
-    /// Starts a domain whose images are claimed. It stays paused until its clients are recorded.
+    /// Starts a domain whose disks are claimed. It stays paused until its clients are recorded.
     pub(super) fn start_recorded(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         if !domain.is_active()? {
-            self.define_secrets(&self.rbd_images(vm)?)?;
+            self.define_secrets(&self.sources(vm)?)?;
             ownership::grant(&domain, &domain.xml_desc(0)?)?;
             fs::write(runtime_file(vm, STARTING), []).map_err(failed)?;
             domain.create_with_flags(sys::VIR_DOMAIN_START_PAUSED)?;
@@ -84,16 +78,15 @@ impl Connection {
         self.record_writers(vm).inspect_err(|_| drop(self.destroy(vm)))
     }
 
-    /// Lists the domain's RBD images, including the targets of block copies.
-    fn rbd_images(&self, vm: VmId) -> CallResult<Vec<RbdImage>> {
+    /// Lists the domain's disks, including the targets of block copies.
+    fn sources(&self, vm: VmId) -> CallResult<Vec<DiskLocation>> {
         let xml = self.domain(vm)?.xml_desc(0)?;
         let document = Document::parse(&xml)?;
-        let sources = document.descendants().filter_map(source::of_node);
-        Ok(sources.filter_map(|source| source.image().cloned()).collect())
+        Ok(document.descendants().filter_map(source::of_node).collect())
     }
 }
 
-/// Whether this host has claimed RBD images for `vm`.
+/// Whether this host has claimed native disks for `vm`.
 pub(super) fn is_claimed(vm: VmId) -> bool {
     runtime_file(vm, EPOCH).exists()
 }
@@ -107,4 +100,12 @@ pub(super) fn forget(vm: VmId) {
 
 fn failed(error: io::Error) -> CallError {
     CallError::Refused(format!("cannot access the VM's files in {RUNTIME_DIR}: {error}"))
+}
+
+fn natives(disks: &[DiskLocation]) -> impl Iterator<Item = &dyn NativeDisk> {
+    disks.iter().filter_map(DiskLocation::native)
+}
+
+fn runtime_file(vm: VmId, extension: &str) -> PathBuf {
+    Path::new(RUNTIME_DIR).join(format!("{vm}.{extension}"))
 }

@@ -1,4 +1,4 @@
-//! Snapshots of a domain, kept inside its qcow2 disks and RBD images.
+//! Snapshots of a domain, kept inside its qcow2 disks and native disks.
 
 mod bitmaps;
 mod disk_only;
@@ -18,7 +18,7 @@ use virt::sys;
 use super::adjust::{attribute, configured_memory_kib, disks};
 use super::connection::Connection;
 use super::{CallError, CallResult};
-use crate::disk::{DiskLocation, free_in, qemu_img};
+use crate::disk::{DiskLocation, free_in};
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION, source};
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::xml::element;
@@ -87,14 +87,14 @@ impl Connection {
         let now = domain.xml_desc(0)?;
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
         let locations: Vec<DiskLocation> = own().filter_map(source::of_disk).collect();
-        let has_memory = domain.is_active()? && !now.contains(PFLASH) && !has_rbd(&locations);
+        let has_memory = domain.is_active()? && !now.contains(PFLASH) && !has_native(&locations);
         if has_memory && now.contains(PLUGGED_CPU) {
             let why = "a snapshot of a guest with hot-plugged CPUs cannot be reverted; \
                        restart or stop the VM first";
             return Err(CallError::Refused(why.to_owned()));
         }
         // Check this before any file is opened as qcow2, because the guest controls a raw file.
-        let mut own_files = own().filter(|disk| !disk.contains("protocol='rbd'"));
+        let mut own_files = own().filter(|disk| !disk.contains(" protocol='"));
         if let Some(raw) = own_files.find(|disk| attribute(disk, "driver", "type") == Some("raw")) {
             let disk = attribute(raw, "target", "dev").unwrap_or_default();
             let why = format!("disk {disk} is raw; migrate or clone the VM to convert it to qcow2");
@@ -103,11 +103,11 @@ impl Connection {
         // A disk file can still contain a deleted snapshot, if the disk was detached at the time of
         // the deletion. Do not let a new snapshot reuse that name, because a later revert would
         // restore the old snapshot instead.
-        if let Some(file) = locations.iter().find(|it| has_snapshot(it, name) == Some(true)) {
+        if let Some(file) = locations.iter().find(|it| it.has_snapshot(name) == Some(true)) {
             let why = format!("{file} still contains an old snapshot {name}; choose another name");
             return Err(CallError::Refused(why));
         }
-        if has_rbd(&locations) {
+        if has_native(&locations) {
             return disk_only::take(&domain, name, &locations);
         }
         let create = || domain.create_snapshot_xml(xml, 0).map(drop);
@@ -165,7 +165,7 @@ impl Connection {
         if !files.is_empty() {
             bitmaps::remove_all(&domain, &files)?;
         }
-        if has_rbd(&saved) {
+        if has_native(&saved) {
             self.claim_disks(vm, spec.epoch, &spec.locations())?;
             self.destroy(vm)?;
             disk_only::revert(name, &saved)?;
@@ -211,7 +211,7 @@ impl Connection {
             deleted => deleted.map_err(CallError::from),
         };
         let saved = disks_of(&snapshot.xml_desc(0)?);
-        if saved.is_empty() || !(domain.is_active()? || has_rbd(&saved)) {
+        if saved.is_empty() || !(domain.is_active()? || has_native(&saved)) {
             return delete(0);
         }
         // Delete a running domain's snapshot through QEMU. libvirt 9.0 fails after disks were
@@ -224,20 +224,11 @@ impl Connection {
 /// Whether the disk that was at `file` when `snapshot` was taken has left the VM. An adopted disk
 /// keeps its path when it is detached, and may now hold the data of another VM.
 fn was_detached(file: &DiskLocation, snapshot: &str, attached: &[DomainDisk]) -> bool {
-    attached.iter().all(|disk| disk.location != *file)
-        || has_snapshot(file, snapshot) == Some(false)
+    attached.iter().all(|disk| disk.location != *file) || file.has_snapshot(snapshot) == Some(false)
 }
 
-/// Returns `None` if the disk is unreadable.
-fn has_snapshot(disk: &DiskLocation, name: &str) -> Option<bool> {
-    match disk {
-        DiskLocation::File(file) => qemu_img::has_snapshot(file, name),
-        DiskLocation::Rbd(image) => image.has_snapshot(name).ok(),
-    }
-}
-
-fn has_rbd(disks: &[DiskLocation]) -> bool {
-    disks.iter().any(|disk| disk.image().is_some())
+fn has_native(disks: &[DiskLocation]) -> bool {
+    disks.iter().any(|disk| disk.native().is_some())
 }
 
 /// Returns the writable disks in a domain's `xml`. Fails unless all of them are qcow2 files.

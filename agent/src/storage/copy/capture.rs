@@ -155,8 +155,8 @@ impl DiskCopier {
             let found = match (open.remove(&location.resolve().0), &location) {
                 (Some(found), _) => found,
                 (None, DiskLocation::File(path)) => qemu_img::bitmaps(path)?,
-                (None, DiskLocation::Rbd(image)) => {
-                    DiskBitmaps { size_bytes: image.size()?.0, ..DiskBitmaps::default() }
+                (None, DiskLocation::Native(disk)) => {
+                    DiskBitmaps { size_bytes: disk.size()?.0, ..DiskBitmaps::default() }
                 }
             };
             Ok((file, location, found))
@@ -173,7 +173,7 @@ impl DiskCopier {
     ) -> CaptureResult<()> {
         self.vms.mark_tracked(vm)?;
         if found.node.is_none() {
-            // An RBD image has bitmaps only in the memory of a running QEMU.
+            // A native disk has bitmaps only in the memory of a running QEMU.
             let Some(path) = location.file() else { return Ok(()) };
             return Ok(qemu_img::edit_bitmaps(&link::resolve(path).0, &edit)?);
         }

@@ -16,9 +16,9 @@ use novacron_protocol::{Name, VmId};
 use uuid::Uuid;
 
 use super::{COPYING, FirmwareState, NVRAM, RETAINED, ROOT, STATE, TPM, VmFiles, pools_in};
-use crate::backend::rbd::fencing;
-use crate::backend::{PoolKey, StorageBackend};
-use crate::disk::{StorageError, StorageResult};
+use crate::backend::{PoolDisk, PoolKey, StorageBackend};
+use crate::disk::native::{self, FenceStep};
+use crate::disk::{DiskLocation, StorageError, StorageResult};
 use crate::files::{self, Fsync};
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult, path_map};
@@ -227,10 +227,14 @@ impl VmFiles {
                 .map_or(removal.deletes_root, |it| removal.deleted_disks.contains(it))
         });
         if !disks.is_empty() {
-            // A frozen host may still wake up and write to the RBD images that become volumes.
-            let images: Vec<_> =
-                disks.iter().filter_map(|it| it.location().image().cloned()).collect();
-            fencing::claim(vm, u64::MAX, &images)?;
+            // A frozen host may still wake up and write to the disks that become volumes.
+            let locations = Vec::from_iter(disks.iter().map(PoolDisk::location));
+            native::fence(
+                FenceStep::Claim,
+                vm,
+                u64::MAX,
+                locations.iter().filter_map(DiskLocation::native),
+            )?;
             // An unfinished restore has set the previous disks aside.
             for file in backend.list(&vm.to_string())?.iter().filter(|it| it.ends_with(".replaced"))
             {

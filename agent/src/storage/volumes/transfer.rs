@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::{ENDING, VolumeStore};
 use crate::backend::PoolKey;
 use crate::blocking;
-use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
+use crate::disk::{StorageError, StorageResult};
 
 /// The moves that are running, or whose failure nobody has been told.
 pub(super) type VolumeMoves = Arc<Mutex<BTreeMap<VolumeId, (VolumeRequest, MoveResult)>>>;
@@ -85,13 +85,7 @@ impl VolumeStore {
             (None, None) => return Err(refused("it no longer exists")),
             (Some(_), Some(_)) => return Err(refused("the destination has a copy of it already")),
         };
-        let has_snapshots = match original.location() {
-            DiskLocation::File(path) => {
-                qemu_img::query(&["info"], &path).is_ok_and(|info| info.get("snapshots").is_some())
-            }
-            DiskLocation::Rbd(image) => !image.snapshots()?.is_empty(),
-        };
-        if has_snapshots {
+        if original.location().has_snapshots()? {
             return Err(refused("it holds snapshots of its former VM, which would be lost"));
         }
         let size = volume.size;

@@ -6,9 +6,9 @@ use std::{fs, thread};
 
 use novacron_api::pool::StoragePoolView;
 use novacron_api::resource::ResourceManifest;
-use novacron_client::ApiRequest;
+use novacron_client::{ApiRequest, Client, JsonResponse};
 use novacron_protocol::storage::pool::{
-    CephKey, DiskCache, PoolBackend, PoolHealth, PoolSettings, PoolState,
+    DiskCache, PoolBackend, PoolHealth, PoolSecret, PoolSettings, PoolState,
 };
 use novacron_protocol::{Labels, LocalName, Name};
 
@@ -121,7 +121,7 @@ impl SettingsArgs {
             let text = fs::read_to_string(&path).map_err(|error| {
                 CliError::new(format!("cannot read {}: {error}", path.display()))
             })?;
-            spec.key = Some(CephKey(text.trim().to_owned()));
+            spec.key = Some(PoolSecret(text.trim().to_owned()));
         }
         if !self.host_labels.is_empty() {
             spec.host_labels = Labels::from_pairs(self.host_labels.iter().map(String::as_str))
@@ -154,12 +154,8 @@ fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
         (None, None) => PoolBackend::LocalDirectory { path: local_dir.unwrap_or_default() },
     };
     let manifest = ResourceManifest::new(name.clone(), settings.apply(PoolSettings::new(backend))?);
-    let (client, started) = (invocation.client()?, Instant::now());
-    let mut pool = client.post::<StoragePoolView>("/pools", &manifest)?;
-    while is_being_checked(&pool.view) && started.elapsed() < CHECK_TIMEOUT {
-        thread::sleep(POLL_INTERVAL);
-        pool = client.get(&format!("/pools/{}", pool.view.meta.id))?;
-    }
+    let client = invocation.client()?;
+    let pool = await_check(client, client.post("/pools", &manifest)?)?;
     let StoragePoolView { hosts, hosts_ready, problems, .. } = &pool.view;
     let problems: Vec<String> =
         problems.iter().map(|it| format!("host {}: {}", it.host.name, it.message)).collect();
@@ -171,6 +167,19 @@ fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
     output::warn(problems);
     let text = format!("pool {name} is created; {hosts_ready} of {hosts} host(s) can use it\n");
     invocation.output.print(&pool.value, text)
+}
+
+/// Waits a limited time for the hosts to check a new pool, before which they cannot use it.
+pub(in crate::commands) fn await_check(
+    client: &Client,
+    mut pool: JsonResponse<StoragePoolView>,
+) -> CliResult<JsonResponse<StoragePoolView>> {
+    let started = Instant::now();
+    while is_being_checked(&pool.view) && started.elapsed() < CHECK_TIMEOUT {
+        thread::sleep(POLL_INTERVAL);
+        pool = client.get(&format!("/pools/{}", pool.view.meta.id))?;
+    }
+    Ok(pool)
 }
 
 fn is_being_checked(pool: &StoragePoolView) -> bool {

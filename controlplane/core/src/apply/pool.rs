@@ -6,9 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use novacron_protocol::identity::project::unless_default;
-use novacron_protocol::storage::pool::{
-    DesiredPool, DiskRemoval, PoolBackend, PoolHealth, PoolSettings,
-};
+use novacron_protocol::storage::pool::{DesiredPool, DiskRemoval, PoolHealth, PoolSettings};
 use novacron_protocol::vm::{DataDisk, DiskRetention, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
 
@@ -32,11 +30,7 @@ impl Lifecycle for StoragePoolSpec {
     fn update(tx: &mut Transaction<'_>, old: &StoragePool, new: &Manifest<Self>) -> ApplyResult {
         tx.check_pool(new)?;
         // The token proves that new monitors lead to the same storage.
-        let location = |backend: &PoolBackend| match backend {
-            PoolBackend::Rbd { pool, .. } => (backend.kind(), pool.to_string()),
-            directory => (directory.kind(), directory.to_string()),
-        };
-        if location(&old.spec.settings.backend) != location(&new.spec.settings.backend) {
+        if old.spec.settings.backend.location() != new.spec.settings.backend.location() {
             let message = format!("cannot change the location of {old}; create another pool");
             return Err(Rejection::invalid("backend", message));
         }

@@ -1,4 +1,4 @@
-//! Snapshots without memory, for domains with UEFI or RBD disks.
+//! Snapshots without memory, for domains with UEFI or native disks.
 //!
 //! QEMU cannot save memory in an internal snapshot while the domain has a raw UEFI variable store,
 //! and libvirt then refuses the whole snapshot. This module snapshots the disks directly and
@@ -16,7 +16,7 @@ use crate::hypervisor::libvirt::qemu::QemuMonitor;
 use crate::hypervisor::libvirt::{CallError, CallResult, guest_agent};
 use crate::hypervisor::xml::escape;
 
-/// Takes the snapshot `name` of `domain`, whose writable `disks` are qcow2 files or RBD images. No
+/// Takes the snapshot `name` of `domain`, whose writable `disks` are qcow2 files or native disks. No
 /// disk may have a snapshot of that name yet.
 pub(super) fn take(domain: &Domain, name: &str, disks: &[DiskLocation]) -> CallResult<()> {
     let add = |disk: &DiskLocation| disk.add_snapshot(name);
@@ -35,7 +35,7 @@ pub(super) fn revert(name: &str, disks: &[DiskLocation]) -> StorageResult<()> {
 
 /// Deletes the snapshot `name` from those of `disks` that have it.
 pub(super) fn delete(domain: &Domain, name: &str, disks: &[DiskLocation]) -> CallResult<()> {
-    disks.iter().filter_map(DiskLocation::image).try_for_each(|it| it.remove_snapshot(name))?;
+    disks.iter().filter_map(DiskLocation::native).try_for_each(|it| it.remove_snapshot(name))?;
     if domain.is_active()? {
         return QemuMonitor(domain).delete_snapshot(name);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::limits::VOLUMES_PER_HOST_MAX;
-use novacron_protocol::storage::pool::{LockSupport, PoolBackend, PoolHealth, PoolReport};
+use novacron_protocol::storage::pool::{LockSupport, PoolHealth, PoolReport};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{HostId, Name, ObjectId, VolumeId};
 
@@ -183,7 +183,7 @@ impl Transaction<'_> {
 
     fn proves_fencing(&self, pool: &StoragePool, report: &PoolReport) -> bool {
         let is_disputed = || self.hosts_with(&HostKey::BrokenLocks(pool.meta.id)).next().is_some();
-        matches!(pool.spec.settings.backend, PoolBackend::Rbd { .. })
+        pool.spec.settings.backend.fences_writers()
             || (report.locks == LockSupport::Working && !is_disputed())
     }
 

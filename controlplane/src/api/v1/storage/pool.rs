@@ -125,7 +125,7 @@ async fn seal(
         Some(key) => Some(ctx.api.keyring.seal_update(SealPurpose::Pool, stored, &key.0).await?),
         None => stored.cloned(),
     };
-    if key.is_none() && matches!(settings.backend, PoolBackend::Rbd { .. }) {
+    if key.is_none() && settings.backend.needs_key() {
         return Err(ApiError::invalid("/spec/key", "is required for Ceph"));
     }
     Ok(StoragePoolSpec { settings, key })

@@ -13,12 +13,8 @@
 //! sees the old clients or the old host sees the new epoch.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use novacron_protocol::VmId;
-
-use super::image::RbdImage;
-use super::pool::RbdPool;
+use super::{RbdImage, RbdPool};
 use crate::disk::{StorageError, StorageResult};
 
 /// One year. With Ceph's default, a host that is frozen for an hour could write again.
@@ -26,47 +22,16 @@ const BLOCKLIST_SECONDS: &str = "31536000";
 const CLAIM: &str = "claim.";
 const WRITERS: &str = "writers.";
 
-/// Returns the name of the RADOS object that holds the records of a VM or another folder.
-pub(crate) fn record_object(folder: impl fmt::Display) -> String {
-    format!("novacron.{folder}")
-}
-
-/// Blocklists the clients of the VM's earlier epochs. Call it before opening `images`, which need
-/// not exist. Idempotent.
-///
-/// # Errors
-/// If a later epoch has claimed the VM, or Ceph fails.
-pub fn claim(vm: VmId, epoch: u64, images: &[RbdImage]) -> StorageResult<()> {
-    by_pool(vm, epoch, images).try_for_each(|fence| fence.claim())
-}
-
-/// Records the clients that have `images` open, which must be all images of the VM. The guest may
-/// run only after this has succeeded.
-///
-/// # Errors
-/// If a later epoch has claimed the VM, an image has no client, or Ceph fails.
-pub fn record_writers(vm: VmId, epoch: u64, images: &[RbdImage]) -> StorageResult<()> {
-    by_pool(vm, epoch, images).try_for_each(|fence| fence.record_writers())
-}
-
 /// The images of one VM in one pool.
-struct PoolFence<'a> {
-    pool: &'a RbdPool,
-    object: String,
-    epoch: u64,
-    images: Vec<&'a RbdImage>,
-}
-
-fn by_pool(vm: VmId, epoch: u64, images: &[RbdImage]) -> impl Iterator<Item = PoolFence<'_>> {
-    let pools: BTreeSet<&RbdPool> = images.iter().map(|image| &*image.pool).collect();
-    pools.into_iter().map(move |pool| {
-        let images = images.iter().filter(|image| *image.pool == *pool).collect();
-        PoolFence { pool, object: record_object(vm), epoch, images }
-    })
+pub(super) struct PoolFence<'a> {
+    pub(super) pool: &'a RbdPool,
+    pub(super) object: String,
+    pub(super) epoch: u64,
+    pub(super) images: Vec<RbdImage>,
 }
 
 impl PoolFence<'_> {
-    fn claim(&self) -> StorageResult<()> {
+    pub(super) fn claim(&self) -> StorageResult<()> {
         if self.checked_keys()?.contains(&format!("{WRITERS}{}", self.epoch)) {
             return Ok(());
         }
@@ -102,7 +67,7 @@ impl PoolFence<'_> {
         locks.iter().try_for_each(|(image, lock)| image.break_lock(lock))
     }
 
-    fn record_writers(&self) -> StorageResult<()> {
+    pub(super) fn record_writers(&self) -> StorageResult<()> {
         let mut clients = Vec::new();
         for image in &self.images {
             let watchers = image.watchers()?;

@@ -1,0 +1,114 @@
+//! Disks that are no qcow2 files. Their storage backend provides snapshots and fencing.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use novacron_protocol::{ByteCount, ObjectId, VmId};
+
+use super::StorageResult;
+
+/// Directory for keys and fencing records, which must not outlast a reboot. Guests that release 0.2.0
+/// started have their records there.
+pub(crate) const RUNTIME_DIR: &str = "/run/novacron/ceph";
+
+/// A raw disk in a backend's own format. It need not exist. `Display` gives its name for users.
+///
+/// The methods that return a result block, and fail as those of a
+/// [backend](crate::backend::StorageBackend) do.
+pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
+    /// The id of the storage pool, and the disk's name in it.
+    fn identity(&self) -> (ObjectId, &str);
+
+    /// Returns the file name with which QEMU's tools open the disk.
+    fn qemu_name(&self) -> String;
+
+    /// Describes the disk to libvirt.
+    fn source(&self) -> NetworkSource;
+
+    /// Returns the value of the libvirt secret that [`Self::source`] names.
+    fn secret(&self) -> StorageResult<Vec<u8>>;
+
+    /// Returns the virtual size.
+    fn size(&self) -> StorageResult<ByteCount>;
+
+    /// Grows the virtual size to at least `size`.
+    fn grow(&self, size: ByteCount) -> StorageResult<()>;
+
+    /// Returns the names of the snapshots, which are none if the disk is missing.
+    fn snapshots(&self) -> StorageResult<Vec<String>>;
+
+    fn add_snapshot(&self, name: &str) -> StorageResult<()>;
+
+    /// Restores the content and size of a snapshot. No guest may have the disk open.
+    fn revert(&self, name: &str) -> StorageResult<()>;
+
+    /// Deletes a snapshot, also while a guest has the disk open. Idempotent.
+    fn remove_snapshot(&self, name: &str) -> StorageResult<()>;
+
+    /// Takes a step of fencing for `disks`, the names of all disks of `vm` in this disk's pool. Fails if
+    /// a later `epoch` has claimed the VM. Idempotent.
+    fn fence(&self, step: FenceStep, vm: VmId, epoch: u64, disks: &[&str]) -> StorageResult<()>;
+}
+
+/// The steps by which a host becomes the only writer of a VM's disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FenceStep {
+    /// Cuts off the writers of earlier epochs. It precedes opening the disks, which need not exist.
+    Claim,
+    /// Records who has the disks open, so that the next host can cut them off. The guest may run only
+    /// after this step.
+    RecordWriters,
+}
+
+/// The content of a `source` element of type `network`; see libvirt's formatdomain(7).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NetworkSource {
+    pub protocol: String,
+    pub name: String,
+    /// Each is `HOST` or `HOST:PORT`, with an IPv6 address in brackets.
+    pub hosts: Vec<String>,
+    pub user: String,
+    /// The usage type of the secret.
+    pub secret_type: String,
+    /// The id of the secret, which is that of the storage pool.
+    pub secret: ObjectId,
+}
+
+/// Takes a step of fencing in each pool that has some of `disks`.
+///
+/// # Errors
+/// If a later epoch has claimed the VM, or the storage fails.
+pub fn fence<'a>(
+    step: FenceStep,
+    vm: VmId,
+    epoch: u64,
+    disks: impl IntoIterator<Item = &'a dyn NativeDisk>,
+) -> StorageResult<()> {
+    let mut pools = BTreeMap::new();
+    for disk in disks {
+        let (pool, name) = disk.identity();
+        pools.entry(pool).or_insert((disk, Vec::new())).1.push(name);
+    }
+    pools.values().try_for_each(|(first, names)| first.fence(step, vm, epoch, names))
+}
+
+impl Ord for dyn NativeDisk {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.identity().cmp(&other.identity())
+    }
+}
+
+impl PartialOrd for dyn NativeDisk {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for dyn NativeDisk {
+    fn eq(&self, other: &Self) -> bool {
+        self.identity() == other.identity()
+    }
+}
+
+impl Eq for dyn NativeDisk {}
