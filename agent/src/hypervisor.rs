@@ -5,9 +5,11 @@
 //! changes domains directly.
 
 pub mod binding;
+pub mod block;
 mod definition;
 pub mod domain;
 pub mod domain_xml;
+pub mod guest;
 mod import;
 pub mod libvirt;
 pub mod migrations;
@@ -15,6 +17,7 @@ pub(crate) mod nic_mapping;
 pub(crate) mod path_map;
 mod platform;
 pub mod simulated;
+pub mod snapshots;
 pub mod topology;
 pub mod workers;
 pub(crate) mod xml;
@@ -22,31 +25,30 @@ pub(crate) mod xml;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
+use block::BlockDriver;
 pub use definition::DefinitionDigest;
 pub use domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
+use guest::GuestDriver;
 pub use libvirt::Libvirt;
 use migrations::MigrationDriver;
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
 use novacron_protocol::host::{HostNetworks, HostPlatform, PoolCapacity};
 use novacron_protocol::scheduling::cloud::CloudOffer;
-use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
-use novacron_protocol::vm::{ConsoleKind, GuestIdentity, VmSnapshot};
 use novacron_protocol::wire::desired::DesiredSet;
-use novacron_protocol::{ByteCount, Generation, LocalName, Name, VcpuCount, VmId};
+use novacron_protocol::{ByteCount, LocalName, Name, VcpuCount, VmId};
 use serde::Deserialize;
 pub use simulated::Simulated;
+use snapshots::SnapshotDriver;
 
 use crate::blocking::WorkerError;
-use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
-use crate::disk::{DiskCopy, DiskLocation, StorageError};
+use crate::disk::{DiskCopy, StorageError};
 
-/// A hypervisor on this host.
+/// A hypervisor on this host: the lifecycle of domains, and access to its optional interfaces.
 ///
 /// Every fallible method returns a [`HypervisorError`], whose variant tells the caller whether to
 /// retry.
@@ -65,12 +67,6 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
     /// Returns the usage counters of all active domains in one call.
     fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>>;
-
-    /// Makes the guest's balloon driver report its memory use every `period_s` seconds, until the
-    /// domain stops.
-    fn enable_memory_reports(&self, _vm: VmId, _period_s: u16) -> HypervisorResult<()> {
-        Ok(())
-    }
 
     /// Defines or redefines a domain. A running domain changes at its next start.
     fn define(&self, spec: &DomainSpec) -> HypervisorResult<()>;
@@ -119,33 +115,6 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// [`HypervisorError::Refused`] lists the changes that need a restart.
     fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()>;
 
-    /// Records the revision of `spec` in a running domain's metadata, so that snapshots capture it.
-    fn record_revision(&self, _spec: &DomainSpec) -> HypervisorResult<()> {
-        Ok(())
-    }
-
-    /// All snapshots of a domain, the oldest first.
-    fn snapshots(&self, _vm: VmId) -> HypervisorResult<Vec<VmSnapshot>> {
-        Ok(Vec::new())
-    }
-
-    /// Takes a snapshot of a domain's disks, and of its memory if it is active and has no UEFI.
-    fn take_snapshot(&self, _vm: VmId, _name: &Name) -> HypervisorResult<()> {
-        Err(unsupported("snapshots"))
-    }
-
-    /// Reverts a domain's disks, memory and hardware to a snapshot, discarding the current state.
-    /// Returns the revision of the VM's spec that the domain was using when the snapshot was taken.
-    /// Refuses a snapshot that includes a disk that is no longer in the spec.
-    fn revert(&self, _spec: &DomainSpec, _name: &Name) -> HypervisorResult<Generation> {
-        Err(unsupported("snapshots"))
-    }
-
-    /// Deletes a snapshot of a domain.
-    fn delete_snapshot(&self, _vm: VmId, _name: &Name) -> HypervisorResult<()> {
-        Err(unsupported("snapshots"))
-    }
-
     /// Makes point-in-time copies of an active domain's disks. Each target must be an empty disk
     /// with the same backing image as the original. Copying stops once `should_abort` returns true.
     ///
@@ -163,88 +132,9 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Err(unsupported("disk copies"))
     }
 
-    /// Starts copying the backing file's data into an active domain's `disk`. The disk has no
-    /// backing file once this block pull has succeeded.
-    fn start_pull(&self, _vm: VmId, _disk: &Path) -> HypervisorResult<()> {
-        Err(unsupported("block pulls"))
-    }
-
-    /// Returns the guest address that the block pull of `disk` has reached, if one is running.
-    fn pull_progress(&self, _vm: VmId, _disk: &Path) -> HypervisorResult<Option<ByteCount>> {
-        Ok(None)
-    }
-
-    /// Lets QEMU open the RBD images among the disks, and fences the hosts of earlier epochs.
-    /// Refuses if a later epoch has claimed the VM. Idempotent, and part of [`Self::define`].
-    fn claim_disks(&self, _vm: VmId, _epoch: u64, _disks: &[DiskLocation]) -> HypervisorResult<()> {
-        Ok(())
-    }
-
-    /// Records QEMU's connections to RBD images, so that the VM's next host can fence them. Must
-    /// succeed before the guest uses a newly opened image. Part of [`Self::start`].
-    fn record_writers(&self, _vm: VmId) -> HypervisorResult<()> {
-        Ok(())
-    }
-
-    /// Returns the dirty bitmaps of each disk that the guest has open. Refuses if a disk
-    /// of the spec was replaced outside NovaCron, because its file is stale.
-    fn open_disks(
-        &self,
-        _spec: &DomainSpec,
-    ) -> HypervisorResult<BTreeMap<DiskLocation, DiskBitmaps>> {
-        Ok(BTreeMap::new())
-    }
-
-    /// Removes and adds dirty bitmaps of a disk from [`Self::open_disks`].
-    fn edit_bitmaps(
-        &self,
-        _vm: VmId,
-        _disk: &DiskBitmaps,
-        _edit: &BitmapEdit,
-    ) -> HypervisorResult<()> {
-        Err(unsupported("dirty bitmaps"))
-    }
-
-    /// Serves a guest's disks over NBD as they are now. Returns whether its file systems were
-    /// frozen at that instant. [`Self::end_export`] must follow, also after a failure.
-    fn begin_export(&self, _vm: VmId, _plan: &ExportPlan) -> HypervisorResult<bool> {
-        Err(unsupported("NBD exports"))
-    }
-
-    /// Ends a guest's NBD exports, and thaws it if the file `freeze_marker` exists. Idempotent.
-    fn end_export(&self, _vm: VmId, _freeze_marker: &Path) -> HypervisorResult<()> {
-        Ok(())
-    }
-
-    /// Writes the cached data and metadata of an active domain's disks to their files.
-    fn flush_disks(&self, _vm: VmId) -> HypervisorResult<()> {
-        Ok(())
-    }
-
-    /// Opens a guest's serial console or VNC display. Opening the console disconnects its previous
-    /// user.
-    fn open_port(&self, _vm: VmId, _port: ConsoleKind) -> HypervisorResult<UnixStream> {
-        Err(unsupported("consoles"))
-    }
-
-    /// Takes a PNG screenshot of a guest's display.
-    fn screenshot(&self, _vm: VmId) -> HypervisorResult<Vec<u8>> {
-        Err(unsupported("screenshots"))
-    }
-
     /// Returns a running guest's IP addresses, from its guest agent, DHCP leases or the ARP table.
     fn addresses(&self, _vm: VmId) -> HypervisorResult<Vec<IpAddr>> {
         Ok(Vec::new())
-    }
-
-    /// Runs a command or accesses a file through the guest agent.
-    fn access_guest(&self, _vm: VmId, _request: GuestRequest) -> HypervisorResult<GuestResponse> {
-        Err(unsupported("guest agents"))
-    }
-
-    /// Returns the hostname, OS and IP addresses reported by the guest agent.
-    fn identity(&self, _vm: VmId) -> HypervisorResult<GuestIdentity> {
-        Err(unsupported("guest agents"))
     }
 
     /// Describes the domains selected by `is_wanted`, with the VM spec that each would have if
@@ -268,6 +158,21 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
     /// Notifies the driver that a call timed out, so that later calls avoid the hung connection.
     fn handle_hang(&self) {}
+
+    /// Returns the interface for snapshots, if this hypervisor has one.
+    fn snapshots(&self) -> HypervisorResult<&dyn SnapshotDriver> {
+        Err(unsupported("snapshots"))
+    }
+
+    /// Returns the interface for disk operations, if this hypervisor has one.
+    fn block(&self) -> HypervisorResult<&dyn BlockDriver> {
+        Err(unsupported("disk operations"))
+    }
+
+    /// Returns the interface for consoles, screenshots and guest agents, if this hypervisor has one.
+    fn guest(&self) -> HypervisorResult<&dyn GuestDriver> {
+        Err(unsupported("consoles, screenshots or guest agents"))
+    }
 
     /// Returns the migration interface, if this hypervisor can migrate guests.
     fn migrations(&self) -> HypervisorResult<&dyn MigrationDriver> {

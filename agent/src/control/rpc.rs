@@ -118,7 +118,7 @@ impl RpcHandler {
                 self.backup_files(call, request).await
             }
             CallRequest::Screenshot { vm } => {
-                match self.call_slow(move |hypervisor| hypervisor.screenshot(vm)).await {
+                match self.call_slow(move |hypervisor| hypervisor.guest()?.screenshot(vm)).await {
                     Ok(png) => call.respond_with_bytes(&CallResponse::Screenshot, png.into()).await,
                     Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
                 }
@@ -160,11 +160,12 @@ impl RpcHandler {
             CallRequest::Volume(ref order) => self.apply_request(order.clone()).await,
             CallRequest::GuestAccess { vm, ref request } => {
                 let request = request.clone();
-                let result = self.call_slow(move |it| it.access_guest(vm, request)).await;
+                let result = self.call_slow(move |it| it.guest()?.access_guest(vm, request)).await;
                 result.map_or_else(CallResponse::Rejected, CallResponse::GuestAccess)
             }
             CallRequest::Guest { vm } => {
-                let result = self.call_slow(move |hypervisor| hypervisor.identity(vm)).await;
+                let result =
+                    self.call_slow(move |hypervisor| hypervisor.guest()?.identity(vm)).await;
                 result.map_or_else(CallResponse::Rejected, CallResponse::Guest)
             }
             CallRequest::Adopt { vm, ref name } => {
@@ -225,7 +226,7 @@ impl RpcHandler {
     }
 
     async fn open_port(&self, vm: VmId, port: ConsoleKind) -> Result<UnixStream, CallRejection> {
-        let socket = self.call(move |hypervisor| hypervisor.open_port(vm, port)).await?;
+        let socket = self.call(move |hypervisor| hypervisor.guest()?.open_port(vm, port)).await?;
         let adopted = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
         adopted.map_err(|error| CallRejection::Unavailable(error.to_string()))
     }
@@ -266,7 +267,7 @@ impl RpcHandler {
         let found = self.call_slow(move |hypervisor| {
             let found = hypervisor.unmanaged_domains(&|id| id == vm)?;
             let is_renamed = found.iter().any(|domain| domain.name != name.as_str());
-            if is_renamed && !hypervisor.snapshots(vm)?.is_empty() {
+            if is_renamed && !hypervisor.snapshots()?.list(vm)?.is_empty() {
                 let text = "the domain has snapshots, so libvirt cannot rename it";
                 return Err(HypervisorError::Refused(text.to_owned()));
             }

@@ -45,8 +45,11 @@ use stats::StatsRecord;
 use uuid::Uuid;
 use virt::error::{Error, ErrorDomain, ErrorNumber};
 
+use super::block::BlockDriver;
 use super::domain_xml::{self, DomainType};
+use super::guest::GuestDriver;
 use super::migrations::MigrationDriver;
+use super::snapshots::SnapshotDriver;
 use super::{
     Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult,
     unsupported,
@@ -280,14 +283,6 @@ impl Hypervisor for Libvirt {
         })
     }
 
-    fn enable_memory_reports(&self, vm: VmId, period_s: u16) -> HypervisorResult<()> {
-        // A change to the persistent definition would count as drift.
-        let live = virt::sys::VIR_DOMAIN_MEM_LIVE;
-        self.call(|connection| {
-            Ok(connection.domain(vm)?.set_memory_stats_period(period_s.into(), live)?)
-        })
-    }
-
     fn define(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         self.call(|connection| {
             if let Some(other) = connection.domain_named(spec.name.as_str())?
@@ -324,14 +319,6 @@ impl Hypervisor for Libvirt {
             true => self.copy_pauses.report_running(vm, || connection.start_recorded(vm)),
             false => connection.start(vm),
         })
-    }
-
-    fn claim_disks(&self, vm: VmId, epoch: u64, disks: &[DiskLocation]) -> HypervisorResult<()> {
-        self.call(|connection| connection.claim_disks(vm, epoch, disks))
-    }
-
-    fn record_writers(&self, vm: VmId) -> HypervisorResult<()> {
-        self.call(|connection| connection.record_writers(vm))
     }
 
     fn shutdown(&self, vm: VmId) -> HypervisorResult<()> {
@@ -396,15 +383,72 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.adjust(spec, self.bridge.as_ref()))
     }
 
+    fn copy_disks(
+        &self,
+        vm: VmId,
+        disks: &[DiskCopy],
+        should_abort: &dyn Fn() -> bool,
+    ) -> HypervisorResult<Vec<DiskCopy>> {
+        self.call(|connection| connection.copy_disks(vm, disks, &self.copy_pauses, should_abort))
+    }
+
+    fn addresses(&self, vm: VmId) -> HypervisorResult<Vec<IpAddr>> {
+        self.call(|connection| connection.addresses(vm))
+    }
+
+    fn unmanaged_domains(
+        &self,
+        is_wanted: &dyn Fn(VmId) -> bool,
+    ) -> HypervisorResult<Vec<UnmanagedDomain>> {
+        self.call(|connection| connection.unmanaged(self.domain_type(connection)?, is_wanted))
+    }
+
+    fn definition(&self, vm: VmId) -> HypervisorResult<String> {
+        self.call(|connection| connection.definition(vm))
+    }
+
+    fn live_definition(&self, vm: VmId) -> HypervisorResult<Option<String>> {
+        self.call(|connection| connection.live_definition(vm))
+    }
+
+    /// Drops the shared connection, because a hung call may block others on it.
+    fn handle_hang(&self) {
+        let hung = self.connection.lock().take();
+        // Close the connection outside the lock, because closing can block.
+        drop(hung);
+    }
+
+    fn snapshots(&self) -> HypervisorResult<&dyn SnapshotDriver> {
+        Ok(self)
+    }
+
+    fn block(&self) -> HypervisorResult<&dyn BlockDriver> {
+        Ok(self)
+    }
+
+    fn guest(&self) -> HypervisorResult<&dyn GuestDriver> {
+        Ok(self)
+    }
+
+    fn migrations(&self) -> HypervisorResult<&dyn MigrationDriver> {
+        if self.uri.starts_with("test:") { Err(unsupported("migration")) } else { Ok(self) }
+    }
+
+    fn needs_images(&self) -> bool {
+        !self.uri.starts_with("test:")
+    }
+}
+
+impl SnapshotDriver for Libvirt {
     fn record_revision(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         self.call(|connection| connection.record_revision(spec.vm, spec.revision))
     }
 
-    fn snapshots(&self, vm: VmId) -> HypervisorResult<Vec<VmSnapshot>> {
+    fn list(&self, vm: VmId) -> HypervisorResult<Vec<VmSnapshot>> {
         self.call(|connection| connection.snapshots(vm))
     }
 
-    fn take_snapshot(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
+    fn take(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
         self.call(|connection| {
             let taken = connection.take_snapshot(vm, &domain_xml::snapshot(name));
             // QEMU pauses the guest while it saves the memory.
@@ -419,19 +463,12 @@ impl Hypervisor for Libvirt {
         })
     }
 
-    fn delete_snapshot(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
+    fn delete(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
         self.call(|connection| connection.delete_snapshot(vm, name.as_str()))
     }
+}
 
-    fn copy_disks(
-        &self,
-        vm: VmId,
-        disks: &[DiskCopy],
-        should_abort: &dyn Fn() -> bool,
-    ) -> HypervisorResult<Vec<DiskCopy>> {
-        self.call(|connection| connection.copy_disks(vm, disks, &self.copy_pauses, should_abort))
-    }
-
+impl BlockDriver for Libvirt {
     fn start_pull(&self, vm: VmId, disk: &Path) -> HypervisorResult<()> {
         self.call(|connection| copy::start_pull(&connection.domain(vm)?, disk))
     }
@@ -439,6 +476,14 @@ impl Hypervisor for Libvirt {
     fn pull_progress(&self, vm: VmId, disk: &Path) -> HypervisorResult<Option<ByteCount>> {
         let job = self.call(|connection| copy::block_job(&connection.domain(vm)?, disk))?;
         Ok(job.map(|job| ByteCount(job.cur)))
+    }
+
+    fn claim_disks(&self, vm: VmId, epoch: u64, disks: &[DiskLocation]) -> HypervisorResult<()> {
+        self.call(|connection| connection.claim_disks(vm, epoch, disks))
+    }
+
+    fn record_writers(&self, vm: VmId) -> HypervisorResult<()> {
+        self.call(|connection| connection.record_writers(vm))
     }
 
     fn open_disks(
@@ -468,6 +513,16 @@ impl Hypervisor for Libvirt {
     fn flush_disks(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| qemu::QemuMonitor(&connection.domain(vm)?).flush_disks())
     }
+}
+
+impl GuestDriver for Libvirt {
+    fn enable_memory_reports(&self, vm: VmId, period_s: u16) -> HypervisorResult<()> {
+        // A change to the persistent definition would count as drift.
+        let live = virt::sys::VIR_DOMAIN_MEM_LIVE;
+        self.call(|connection| {
+            Ok(connection.domain(vm)?.set_memory_stats_period(period_s.into(), live)?)
+        })
+    }
 
     fn open_port(&self, vm: VmId, port: ConsoleKind) -> HypervisorResult<UnixStream> {
         self.call(|connection| match port {
@@ -480,46 +535,12 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.screenshot(vm))
     }
 
-    fn addresses(&self, vm: VmId) -> HypervisorResult<Vec<IpAddr>> {
-        self.call(|connection| connection.addresses(vm))
-    }
-
     fn access_guest(&self, vm: VmId, request: GuestRequest) -> HypervisorResult<GuestResponse> {
         self.call(|connection| guest_access::perform(&connection.domain(vm)?, request))
     }
 
     fn identity(&self, vm: VmId) -> HypervisorResult<GuestIdentity> {
         self.call(|connection| connection.identity(vm))
-    }
-
-    fn unmanaged_domains(
-        &self,
-        is_wanted: &dyn Fn(VmId) -> bool,
-    ) -> HypervisorResult<Vec<UnmanagedDomain>> {
-        self.call(|connection| connection.unmanaged(self.domain_type(connection)?, is_wanted))
-    }
-
-    fn definition(&self, vm: VmId) -> HypervisorResult<String> {
-        self.call(|connection| connection.definition(vm))
-    }
-
-    fn live_definition(&self, vm: VmId) -> HypervisorResult<Option<String>> {
-        self.call(|connection| connection.live_definition(vm))
-    }
-
-    /// Drops the shared connection, because a hung call may block others on it.
-    fn handle_hang(&self) {
-        let hung = self.connection.lock().take();
-        // Close the connection outside the lock, because closing can block.
-        drop(hung);
-    }
-
-    fn migrations(&self) -> HypervisorResult<&dyn MigrationDriver> {
-        if self.uri.starts_with("test:") { Err(unsupported("migration")) } else { Ok(self) }
-    }
-
-    fn needs_images(&self) -> bool {
-        !self.uri.starts_with("test:")
     }
 }
 

@@ -475,7 +475,8 @@ impl MigrationDestination {
         let mut path = path.ok_or_else(|| io::Error::other(UNEXPECTED))?;
         if socket == MigrationSocket::Memory {
             // QEMU has opened its disks by now, and the guest still runs on the source.
-            let recorded = self.workers.call_unlimited(move |it| it.record_writers(from.vm));
+            let recorded =
+                self.workers.call_unlimited(move |it| it.block()?.record_writers(from.vm));
             recorded.await.map_err(io::Error::other)?;
         }
         if socket == MigrationSocket::Control {

@@ -239,7 +239,8 @@ impl Executor {
                         // snapshots include it. Errors can be ignored: snapshots then hold an older
                         // number, and a guest reverted to one is merely reported as running an
                         // older spec.
-                        let _ = hypervisor.record_revision(&spec);
+                        let _ =
+                            hypervisor.snapshots().and_then(|driver| driver.record_revision(&spec));
                     }
                     if !has_files {
                         return adjusted;

@@ -20,7 +20,7 @@ pub(super) fn take(
 ) -> HypervisorResult<()> {
     let vm = desired.id;
     vms.redefine_snapshots(vm, hypervisor)?;
-    if hypervisor.snapshots(vm)?.iter().any(|snapshot| snapshot.name == name.as_str()) {
+    if hypervisor.snapshots()?.list(vm)?.iter().any(|snapshot| snapshot.name == name.as_str()) {
         return Err(HypervisorError::Refused(format!("snapshot {name} already exists")));
     }
     if hypervisor.needs_images() && hypervisor.live_definition(vm)?.is_none() {
@@ -32,7 +32,7 @@ pub(super) fn take(
     }
     // Save the firmware state first, so that a crash cannot leave a snapshot without it.
     vms.save_snapshot_firmware(vm, name).map_err(failed("save", vms, vm))?;
-    let taken = hypervisor.take_snapshot(vm, name);
+    let taken = hypervisor.snapshots()?.take(vm, name);
     if matches!(taken, Err(HypervisorError::Refused(_))) {
         let _ = vms.remove_snapshot_firmware(vm, name);
     }
@@ -52,7 +52,7 @@ pub(super) fn revert(
     let spec = vms.domain_spec(desired, images)?;
     // Read the firmware state first, so that a corrupt copy leaves the VM unchanged.
     let firmware = vms.snapshot_firmware(vm, name).map_err(failed("read", vms, vm))?;
-    let revision = hypervisor.revert(&spec, name)?;
+    let revision = hypervisor.snapshots()?.revert(&spec, name)?;
     // If the snapshot has memory, the guest is active and QEMU has restored the firmware state.
     if let Some(firmware) = firmware
         && hypervisor.live_definition(vm)?.is_none()
@@ -74,7 +74,7 @@ pub(super) fn delete(
     name: &Name,
 ) -> HypervisorResult<()> {
     vms.redefine_snapshots(vm, hypervisor)?;
-    hypervisor.delete_snapshot(vm, name)?;
+    hypervisor.snapshots()?.delete(vm, name)?;
     vms.remove_snapshot_firmware(vm, name).map_err(failed("delete", vms, vm))
 }
 

@@ -117,10 +117,11 @@ impl DiskCopier {
         Ok(())
     }
 
-    /// Calls [`Hypervisor::claim_disks`] for the disks in the spec of `vm`.
+    /// Fences the previous writers of the disks in the spec of `vm`.
     pub(crate) fn claim_disks(&self, vm: &DesiredVm) -> HypervisorResult<()> {
         let disks: Vec<_> = self.vms.disks(vm)?.iter().map(PoolDisk::location).collect();
-        self.hypervisor.claim_disks(vm.id, vm.epoch, &disks)
+        // A hypervisor without this interface opens no disks.
+        self.hypervisor.block().map_or(Ok(()), |driver| driver.claim_disks(vm.id, vm.epoch, &disks))
     }
 
     /// Claims the VM's RBD images. If it has failed over to this host, also fetches its firmware

@@ -102,10 +102,10 @@ impl<'a> LiveRestore<'a> {
             if !self.keep_running()? {
                 is_pulling = false;
                 self.complete_stopped(path, server)?;
-            } else if let Some(position) = hypervisor.pull_progress(job.vm, path)? {
+            } else if let Some(position) = hypervisor.block()?.pull_progress(job.vm, path)? {
                 report(position.0);
             } else if !qemu_img::has_backing_file(path)? {
-                hypervisor.flush_disks(job.vm)?;
+                hypervisor.block()?.flush_disks(job.vm)?;
                 image::is_complete(path)?.then_some(()).ok_or_else(stopped)?;
                 break;
             } else if std::mem::replace(&mut is_pulling, true) {
@@ -113,7 +113,7 @@ impl<'a> LiveRestore<'a> {
             } else {
                 // If QEMU dies from now on, the disks must be checked before the next start.
                 job.is_usable.send_replace(false);
-                hypervisor.start_pull(job.vm, path)?;
+                hypervisor.block()?.start_pull(job.vm, path)?;
             }
             job.sleep(POLL)?;
         }
@@ -149,7 +149,8 @@ impl<'a> LiveRestore<'a> {
             self.keep_running()?;
             let console = copier.vms.console_tail(*vm, u32::MAX).unwrap_or_default();
             if String::from_utf8_lossy(&console).contains(text)
-                || (test.expect.is_none() && copier.hypervisor.identity(*vm).is_ok())
+                || (test.expect.is_none()
+                    && copier.hypervisor.guest().and_then(|guest| guest.identity(*vm)).is_ok())
             {
                 return Ok(());
             }

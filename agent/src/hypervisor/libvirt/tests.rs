@@ -76,9 +76,9 @@ fn domain_reports_whether_it_has_snapshots() {
     };
     assert_eq!(has_snapshots(), []);
     let name = "before".parse().unwrap();
-    hypervisor.take_snapshot(spec.vm, &name).unwrap();
+    hypervisor.snapshots().unwrap().take(spec.vm, &name).unwrap();
     assert_eq!(has_snapshots(), [spec.vm]);
-    hypervisor.delete_snapshot(spec.vm, &name).unwrap();
+    hypervisor.snapshots().unwrap().delete(spec.vm, &name).unwrap();
     assert_eq!(has_snapshots(), []);
 }
 
@@ -91,12 +91,12 @@ fn revert_returns_the_revision_of_the_snapshot() {
     spec.revision = Generation(3);
     hypervisor.define(&spec).unwrap();
     hypervisor.start(spec.vm).unwrap();
-    hypervisor.take_snapshot(spec.vm, &first).unwrap();
+    hypervisor.snapshots().unwrap().take(spec.vm, &first).unwrap();
     spec.revision = Generation(4);
-    hypervisor.record_revision(&spec).unwrap();
-    hypervisor.take_snapshot(spec.vm, &second).unwrap();
-    assert_eq!(hypervisor.revert(&spec, &first), Ok(Generation(3)));
-    assert_eq!(hypervisor.revert(&spec, &second), Ok(Generation(4)));
+    hypervisor.snapshots().unwrap().record_revision(&spec).unwrap();
+    hypervisor.snapshots().unwrap().take(spec.vm, &second).unwrap();
+    assert_eq!(hypervisor.snapshots().unwrap().revert(&spec, &first), Ok(Generation(3)));
+    assert_eq!(hypervisor.snapshots().unwrap().revert(&spec, &second), Ok(Generation(4)));
 }
 
 #[test]

@@ -139,7 +139,7 @@ impl VmActions {
     async fn snapshot(&self, schedule: &Name, vm: VmId, keep: u32, at: Timestamp) -> AttemptResult {
         let name: Name = snapshot_name(schedule, at).parse().map_err(AttemptError::failed)?;
         self.run_action(vm, OneShotKind::TakeSnapshot(name.clone())).await?;
-        let all = self.workers.call(move |it| it.snapshots(vm)).await;
+        let all = self.workers.call(move |it| it.snapshots()?.list(vm)).await;
         let all = all.map_err(AttemptError::failed)?.into_iter().map(|snapshot| snapshot.name);
         let mut output = format!("took snapshot {name}");
         for old in expired(schedule, &name, all, keep) {
@@ -174,7 +174,7 @@ impl VmActions {
             let (sent, started) = (request.clone(), Instant::now());
             let call = || {
                 let sent = sent.clone();
-                self.workers.call(move |it| it.access_guest(vm, sent))
+                self.workers.call(move |it| it.guest()?.access_guest(vm, sent))
             };
             let mut response = call().await;
             // A snapshot or backup of the same VM makes the guest agent unavailable for a while.

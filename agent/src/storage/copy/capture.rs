@@ -150,7 +150,7 @@ impl DiskCopier {
     ) -> CaptureResult<Vec<(ReplicaFile, DiskLocation, DiskBitmaps)>> {
         let disks = self.vms.captured_disks(vm)?;
         let spec = self.vms.domain_spec(vm, &self.images)?;
-        let mut open = self.call(move |hypervisor| hypervisor.open_disks(&spec))?;
+        let mut open = self.call(move |hypervisor| hypervisor.block()?.open_disks(&spec))?;
         let describe = |(file, location): (ReplicaFile, DiskLocation)| {
             let found = match (open.remove(&location.resolve().0), &location) {
                 (Some(found), _) => found,
@@ -178,7 +178,7 @@ impl DiskCopier {
             return Ok(qemu_img::edit_bitmaps(&link::resolve(path).0, &edit)?);
         }
         let found = found.clone();
-        Ok(self.call(move |hypervisor| hypervisor.edit_bitmaps(vm, &found, &edit))?)
+        Ok(self.call(move |hypervisor| hypervisor.block()?.edit_bitmaps(vm, &found, &edit))?)
     }
 
     /// Fixes the content of `disks` and makes it readable. `tokens` are the caller's cancellation
@@ -197,10 +197,11 @@ impl DiskCopier {
         if let Some(plan) = plan {
             session.scratch = plan.disks.iter().map(|disk| disk.scratch.clone()).collect();
             guest_socket.clone_from(&plan.socket);
-            consistency = match self.call(move |hypervisor| hypervisor.begin_export(vm, &plan))? {
-                true => BackupConsistency::Frozen,
-                false => BackupConsistency::Crash,
-            };
+            consistency =
+                match self.call(move |hypervisor| hypervisor.block()?.begin_export(vm, &plan))? {
+                    true => BackupConsistency::Frozen,
+                    false => BackupConsistency::Crash,
+                };
         }
         let (at, firmware) = (Clock::start().timestamp(), self.vms.firmware(vm)?);
         let mut captured = Vec::new();

@@ -93,7 +93,7 @@ impl MoveTask<'_> {
             // Migrations and clones fill a root disk's unallocated clusters from its image.
             qemu_img::mark_zero(path, size)?;
         }
-        hypervisor.claim_disks(vm.id, vm.epoch, &[copy.from.clone(), copy.to.clone()])?;
+        hypervisor.block()?.claim_disks(vm.id, vm.epoch, &[copy.from.clone(), copy.to.clone()])?;
         driver.move_disk(vm.id, &copy, should_abort, &commit)
     }
 
@@ -107,7 +107,7 @@ impl MoveTask<'_> {
         if !vms.list_snapshots(self.vm.id, &**hypervisor)?.is_empty() {
             return refuse("the VM has snapshots, which would be lost".to_owned());
         }
-        hypervisor.open_disks(&vms.domain_spec(self.vm, images)?)?;
+        hypervisor.block()?.open_disks(&vms.domain_spec(self.vm, images)?)?;
         to.check_room_for(from)?;
         self.copier.stop_tracking(self.vm).or_else(|error| refuse(error.to_string()))
     }

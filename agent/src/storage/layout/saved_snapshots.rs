@@ -26,7 +26,9 @@ impl VmFiles {
         vm: VmId,
         hypervisor: &dyn Hypervisor,
     ) -> HypervisorResult<Vec<VmSnapshot>> {
-        let Some(mut saved) = self.saved_snapshots(vm)? else { return hypervisor.snapshots(vm) };
+        let Some(mut saved) = self.saved_snapshots(vm)? else {
+            return hypervisor.snapshots().map_or(Ok(Vec::new()), |driver| driver.list(vm));
+        };
         saved.sort_by_key(|it| it.summary.taken_at);
         Ok(saved.into_iter().map(|it| it.summary).collect())
     }

@@ -84,7 +84,11 @@ impl VmReader {
         let period_s = self.memory_period_s;
         self.requesting = Some(tokio::spawn(async move {
             for (vm, run) in due {
-                let result = workers.call(move |it| it.enable_memory_reports(vm, period_s)).await;
+                let result = workers
+                    .call(move |it| {
+                        it.guest().map_or(Ok(()), |guest| guest.enable_memory_reports(vm, period_s))
+                    })
+                    .await;
                 if let Err(error) = &result {
                     tracing::debug!(%vm, %error, "cannot enable guest memory reports");
                 }

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use novacron_agent::hypervisor::{CloudDriver as _, Hypervisor as _, HypervisorError};
 use novacron_agent_core::DomainState::{Off, On};
 use novacron_protocol::scheduling::cloud::{Capability, CloudCredentials};
-use novacron_protocol::vm::{ConsoleKind, DiskRetention, TargetState};
+use novacron_protocol::vm::{DiskRetention, TargetState};
 use novacron_protocol::{ByteCount, HostId, VcpuCount};
 use serde_json::json;
 use uuid::Uuid;
@@ -138,8 +138,8 @@ fn undeclared_features_and_bad_input_are_refused_by_name() -> Result<()> {
     for (capability, error) in [
         (Capability::Pause, driver.pause(vm).err()),
         (Capability::Reset, driver.reset(vm).err()),
-        (Capability::Snapshots, driver.take_snapshot(vm, &"s".parse()?).err()),
-        (Capability::Console, driver.open_port(vm, ConsoleKind::Serial).err()),
+        (Capability::Snapshots, driver.snapshots().err()),
+        (Capability::Console, driver.guest().err()),
         (Capability::Migration, driver.migrations().err()),
     ] {
         assert!(!driver.offer().capabilities.contains(&capability));

@@ -97,7 +97,7 @@ impl DiskCopier {
     pub(crate) fn end_capture(&self, vm: VmId) -> CaptureResult<()> {
         if self.vms.has_scratch(vm) {
             let marker = self.vms.freeze_marker(vm);
-            self.call(move |hypervisor| hypervisor.end_export(vm, &marker))?;
+            self.call(move |hypervisor| hypervisor.block()?.end_export(vm, &marker))?;
             self.vms.remove_scratch(vm)?;
         }
         Ok(())
