@@ -16,6 +16,7 @@ use novacron_protocol::{ByteCount, Name, ObjectId};
 
 use self::directory::DirectoryBackend;
 use crate::disk::native::NetworkSource;
+use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, StorageResult, tuning};
 
 /// Name of a disk or record in a pool.
@@ -168,7 +169,7 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
         key: &PoolKey,
         from: &DiskLocation,
         base: Option<&CachedImage>,
-        should_abort: &dyn Fn() -> bool,
+        observer: &dyn CopyObserver,
     ) -> StorageResult<()>;
 
     /// Grows the disk's virtual size to at least `size`.

@@ -5,6 +5,7 @@ mod location;
 pub(crate) mod mirror_target;
 pub mod native;
 pub(crate) mod nbd;
+pub mod progress;
 pub mod qemu_img;
 pub(crate) mod snapshot_image;
 mod snapshots;

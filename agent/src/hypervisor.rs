@@ -46,7 +46,7 @@ pub use simulated::Simulated;
 use snapshots::SnapshotDriver;
 
 use crate::blocking::WorkerError;
-use crate::disk::{DiskCopy, StorageError};
+use crate::disk::StorageError;
 
 /// A hypervisor on this host: the lifecycle of domains, and access to its optional interfaces.
 ///
@@ -114,23 +114,6 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// # Errors
     /// [`HypervisorError::Refused`] lists the changes that need a restart.
     fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()>;
-
-    /// Makes point-in-time copies of an active domain's disks. Each target must be an empty disk
-    /// with the same backing image as the original. Copying stops once `should_abort` returns true.
-    ///
-    /// Returns the disks that were skipped because no guest has them open. The caller must copy
-    /// those as plain files.
-    ///
-    /// With an empty list of disks, this method only aborts mirror jobs left over from an earlier
-    /// call.
-    fn copy_disks(
-        &self,
-        _vm: VmId,
-        _disks: &[DiskCopy],
-        _should_abort: &dyn Fn() -> bool,
-    ) -> HypervisorResult<Vec<DiskCopy>> {
-        Err(unsupported("disk copies"))
-    }
 
     /// Returns a running guest's IP addresses, from its guest agent, DHCP leases or the ARP table.
     fn addresses(&self, _vm: VmId) -> HypervisorResult<Vec<IpAddr>> {

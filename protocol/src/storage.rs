@@ -1,5 +1,6 @@
 //! Images, pools, volumes and disk replicas.
 
+pub mod copy;
 pub mod disk_move;
 pub mod export;
 pub mod image;

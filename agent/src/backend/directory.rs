@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::lock_test::LockTest;
 use super::{CachedImage, PoolKey, StorageBackend};
+use crate::disk::progress::CopyObserver;
 use crate::disk::{
     DiskLocation, StorageError, StorageResult, allocated_bytes, free_in, qemu_img, require_space,
 };
@@ -173,7 +174,7 @@ impl StorageBackend for DirectoryBackend {
         key: &PoolKey,
         from: &DiskLocation,
         base: Option<&CachedImage>,
-        should_abort: &dyn Fn() -> bool,
+        observer: &dyn CopyObserver,
     ) -> StorageResult<()> {
         let path = self.new_path(key)?;
         let base = base.map(|base| self.backing(&path, base)).transpose()?;
@@ -183,7 +184,7 @@ impl StorageBackend for DirectoryBackend {
             let renamed = synced.and_then(|()| files::rename_durably(&draft, &path));
             renamed.map_err(failed("create", &path))
         };
-        let copied = qemu_img::copy(from, &draft, base.as_ref(), should_abort).and_then(commit);
+        let copied = qemu_img::copy(from, &draft, base.as_ref(), observer).and_then(commit);
         copied.inspect_err(|_| drop(files::remove(&draft)))
     }
 

@@ -19,6 +19,7 @@ use self::image::RbdImage;
 use self::pool::{RbdPool, record_object};
 use super::{CachedImage, PoolKey, StorageBackend};
 use crate::disk::native::{NativeDisk as _, NetworkSource};
+use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
 
 /// Folder of the imported base images, which are named by their digest.
@@ -133,13 +134,13 @@ impl StorageBackend for RbdBackend {
         key: &PoolKey,
         from: &DiskLocation,
         _base: Option<&CachedImage>,
-        should_abort: &dyn Fn() -> bool,
+        observer: &dyn CopyObserver,
     ) -> StorageResult<()> {
         let size = from.size()?;
         let ((source, format), image) = (from.qemu_name(), self.image(key));
         self.build(&image, |draft| {
             draft.create(size)?;
-            convert(source, format.as_str(), draft, should_abort)?;
+            convert(source, format.as_str(), draft, observer)?;
             // RBD cannot rename over an image. After a crash here, the caller still has `from`.
             image.remove()
         })
@@ -211,12 +212,12 @@ fn convert(
     from: impl AsRef<std::ffi::OsStr>,
     format: &str,
     to: &RbdImage,
-    should_abort: &dyn Fn() -> bool,
+    observer: &dyn CopyObserver,
 ) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     // Without a cache, every write error reaches the exit status.
-    command.args(["convert", "-q", "-n", "--target-is-zero", "-W", "-t", "none", "-O", "raw"]);
-    qemu_img::run(command.args(["-f", format]).arg(from).arg(to.qemu_name()), should_abort)
+    command.args(["convert", "-n", "--target-is-zero", "-W", "-t", "none", "-O", "raw"]);
+    qemu_img::convert(command.args(["-f", format]).arg(from).arg(to.qemu_name()), observer)
 }
 
 fn prefix(folder: &str) -> String {

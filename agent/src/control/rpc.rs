@@ -145,6 +145,9 @@ impl RpcHandler {
                 let query = |response_tx| LoopQuery::BackupProgress(manifest, response_tx);
                 CallResponse::BackupProgress(self.query_loop(query).await.ok())
             }
+            CallRequest::CopyProgress(id) => {
+                CallResponse::CopyProgress(self.vms.dirs().copies.progress(id.as_uuid()))
+            }
             CallRequest::Maintenance(ref step) => {
                 CallResponse::Maintenance(self.maintenance.handle(step).await)
             }
@@ -317,8 +320,8 @@ impl RpcHandler {
 
     async fn apply_request(&self, order: VolumeRequest) -> CallResponse {
         let vms = self.vms.clone();
-        let done = if let VolumeRequest::Move { id, .. } = order {
-            let ended = vms.volumes().await_move(id, order).await;
+        let done = if let VolumeRequest::Move { id, from, to, is_cancelled } = order {
+            let ended = vms.volumes().await_move(id, [from, to], is_cancelled).await;
             let Some(done) = ended else { return CallResponse::InProgress };
             done
         } else {

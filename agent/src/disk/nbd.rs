@@ -23,7 +23,6 @@ use tempfile::TempDir;
 
 use crate::disk::DiskLocation;
 
-const ALLOCATION: &CStr = c"base:allocation";
 /// Status flag of the allocation context: the extent reads as zeros.
 const STATE_ZERO: u32 = 2;
 /// Status flag of a dirty bitmap's context.
@@ -63,12 +62,22 @@ unsafe extern "C" {
     fn nbd_block_status(nbd: Handle, len: u64, at: u64, each: ExtentCallback, flags: u32) -> c_int;
 }
 
+/// The parts of an export that [`NbdClient::extents`] lists; see QEMU's `docs/interop/nbd.txt`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ExtentKind {
+    /// Those that may hold other bytes than zeros.
+    Data,
+    /// Those that are dirty in the bitmap of this name.
+    Dirty(String),
+    /// Those that do not come from a backing file.
+    TopLayer,
+}
+
 /// One connection to an NBD export. Concurrent calls take turns. Offsets are in bytes.
 #[derive(Debug)]
 pub(crate) struct NbdClient {
     handle: Handle,
-    /// The metadata context that [`Self::extents`] reports.
-    context: CString,
+    kind: ExtentKind,
 }
 
 // SAFETY: libnbd locks the handle in every call except `nbd_close`, which only `drop` calls.
@@ -77,23 +86,24 @@ unsafe impl Send for NbdClient {}
 unsafe impl Sync for NbdClient {}
 
 impl NbdClient {
-    /// Connects to `export`. `bitmap` names a dirty bitmap of that export for [`Self::extents`].
-    pub(crate) fn connect(socket: &Path, export: &str, bitmap: Option<&str>) -> io::Result<Self> {
+    /// Connects to `export`.
+    pub(crate) fn connect(socket: &Path, export: &str, kind: ExtentKind) -> io::Result<Self> {
         let (socket, export) =
             (CString::new(socket.as_os_str().as_bytes())?, CString::new(export)?);
-        let context = match bitmap {
-            Some(bitmap) => CString::new(format!("qemu:dirty-bitmap:{bitmap}"))?,
-            None => ALLOCATION.to_owned(),
-        };
+        let context = CString::new(match &kind {
+            ExtentKind::Data => "base:allocation".to_owned(),
+            ExtentKind::Dirty(bitmap) => format!("qemu:dirty-bitmap:{bitmap}"),
+            ExtentKind::TopLayer => "qemu:allocation-depth".to_owned(),
+        })?;
         let handle = nbd_create();
         if handle.is_null() {
             return Err(last_error());
         }
-        let client = Self { handle, context };
+        let client = Self { handle, kind };
         // SAFETY: the handle is open, and libnbd copies the strings.
         unsafe {
             checked(nbd_set_export_name(handle, export.as_ptr()))?;
-            checked(nbd_add_meta_context(handle, client.context.as_ptr()))?;
+            checked(nbd_add_meta_context(handle, context.as_ptr()))?;
             checked(nbd_connect_unix(handle, socket.as_ptr()))?;
         }
         Ok(client)
@@ -129,12 +139,12 @@ impl NbdClient {
         checked(unsafe { nbd_flush(self.handle, 0) })
     }
 
-    /// Returns, in order, the parts of `range` that are dirty in the connection's bitmap. Without
-    /// a bitmap, returns the parts that may hold other bytes than zeros.
+    /// Returns the parts of `range` that are of this client's [`ExtentKind`].
     pub(crate) fn extents(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
-        let is_wanted = |flags: u32| match self.context.as_c_str() == ALLOCATION {
-            true => flags & STATE_ZERO == 0,
-            false => flags & STATE_DIRTY != 0,
+        let is_wanted = |flags: u32| match self.kind {
+            ExtentKind::Data => flags & STATE_ZERO == 0,
+            ExtentKind::Dirty(_) => flags & STATE_DIRTY != 0,
+            ExtentKind::TopLayer => flags == 1,
         };
         let (mut at, mut found) = (range.start, Vec::new());
         // A reply may end before or after the requested range.
@@ -238,7 +248,7 @@ impl QemuNbd {
     }
 
     pub(crate) fn connect(&self) -> io::Result<NbdClient> {
-        NbdClient::connect(&self.socket(), "", None)
+        NbdClient::connect(&self.socket(), "", ExtentKind::Data)
     }
 
     fn start(disk: &DiskLocation, options: &[&str]) -> io::Result<Self> {

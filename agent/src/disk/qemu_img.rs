@@ -13,6 +13,7 @@ use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_qcow2::DiskSummary;
 
 use crate::disk::link::{self, DiskFormat};
+use crate::disk::progress::CopyObserver;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, GRANULARITY_BYTES};
 use crate::disk::tuning::OVERLAY_OPTIONS;
 use crate::disk::{DiskLocation, StorageError, StorageResult, allocated_bytes};
@@ -46,20 +47,20 @@ pub fn ensure(
 /// Copies the inactive disk `from` to `to`, with backing file `base` and without snapshots.
 ///
 /// # Errors
-/// If `qemu-img` fails or `should_abort` returns true.
+/// If `qemu-img` fails or `observer` aborts it.
 pub fn copy(
     from: &DiskLocation,
     to: &Path,
     base: Option<&(ImageFile, PathBuf)>,
-    should_abort: &dyn Fn() -> bool,
+    observer: &dyn CopyObserver,
 ) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     let (from, format) = from.qemu_name();
-    command.args(["convert", "-q", "-f", format.as_str(), "-O", "qcow2"]);
+    command.args(["convert", "-f", format.as_str(), "-O", "qcow2"]);
     if let Some((image, base)) = base {
         command.args(["-o", OVERLAY_OPTIONS, "-F", format_of(image), "-B"]).arg(base);
     }
-    run(command.arg(from).arg(to), should_abort)?;
+    convert(command.arg(from).arg(to), observer)?;
     files::restrict_access(to);
     Ok(())
 }
@@ -360,6 +361,20 @@ pub(crate) fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> Sto
     output(command, &|_| should_abort()).map(drop)
 }
 
+/// Runs the `qemu-img convert` that `command` describes, and reports its progress.
+pub(crate) fn convert(command: &mut Command, observer: &dyn CopyObserver) -> StorageResult<()> {
+    let follow = |output: &[u8]| {
+        // Each report has the form `(12.50/100%)`.
+        let output = String::from_utf8_lossy(output);
+        let percent = output.rsplit_once("/100%)").and_then(|(before, _)| before.rsplit_once('('));
+        if let Some(Ok(percent)) = percent.map(|(_, percent)| percent.parse::<f64>()) {
+            observer.report(percent / 100.0);
+        }
+        observer.should_abort()
+    };
+    output(command.arg("-p"), &follow).map(drop)
+}
+
 fn output(command: &mut Command, should_abort: &dyn Fn(&[u8]) -> bool) -> StorageResult<String> {
     let output = novacron_process::supervise(command, &[], should_abort).map_err(|error| {
         match error.kind() {
@@ -459,6 +474,10 @@ mod tests {
         assert!(fs::metadata(&copy_at).unwrap().len() > 1 << 20, "it has the image's content now");
         assert_eq!(rejection_of(&fs::read(&copy_at).unwrap()), None);
         assert!(!is_open(&copy_at));
+        let (copies, id) = (crate::disk::progress::RunningCopies::default(), uuid::Uuid::nil());
+        let running = copies.begin(id, &|| false);
+        copy(&disk.clone().into(), &copy_at, None, &running).unwrap();
+        assert_eq!(copies.progress(id).map(|progress| progress.percent), Some(100));
         let aborted = copy(&disk.clone().into(), &copy_at, None, &|| true);
         assert!(matches!(aborted, Err(StorageError::Unavailable(_))), "{aborted:?}");
         fs::write(&disk, b"guest data").unwrap();

@@ -76,6 +76,8 @@ pub struct ExportedDisk {
     pub scratch: PathBuf,
     /// The dirty bitmap to export.
     pub bitmap: Option<String>,
+    /// The name of a second export, which tells the disk's own clusters from its backing file's.
+    pub top_layer: Option<String>,
 }
 
 impl DiskBitmaps {

@@ -26,12 +26,11 @@ pub trait BlockDriver {
     /// succeed before the guest uses a newly opened disk. Part of starting a domain.
     fn record_writers(&self, vm: VmId) -> HypervisorResult<()>;
 
-    /// Returns the dirty bitmaps of each disk that the guest has open. Refuses if a disk
-    /// of the spec was replaced outside NovaCron, because its file is stale.
-    fn open_disks(
-        &self,
-        spec: &DomainSpec,
-    ) -> HypervisorResult<BTreeMap<DiskLocation, DiskBitmaps>>;
+    /// Refuses if a disk of `spec` was replaced outside NovaCron, because its file is stale.
+    fn check_disks(&self, spec: &DomainSpec) -> HypervisorResult<()>;
+
+    /// Returns the dirty bitmaps of each disk that the guest has open. Busy while a job uses one.
+    fn open_disks(&self, vm: VmId) -> HypervisorResult<BTreeMap<DiskLocation, DiskBitmaps>>;
 
     /// Removes and adds dirty bitmaps of a disk from [`Self::open_disks`].
     fn edit_bitmaps(&self, vm: VmId, disk: &DiskBitmaps, edit: &BitmapEdit)

@@ -55,7 +55,7 @@ use super::{
     unsupported,
 };
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
-use crate::disk::{DiskCopy, DiskLocation, StorageError, link};
+use crate::disk::{DiskLocation, StorageError, link};
 
 /// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
 pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
@@ -383,15 +383,6 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.adjust(spec, self.bridge.as_ref()))
     }
 
-    fn copy_disks(
-        &self,
-        vm: VmId,
-        disks: &[DiskCopy],
-        should_abort: &dyn Fn() -> bool,
-    ) -> HypervisorResult<Vec<DiskCopy>> {
-        self.call(|connection| connection.copy_disks(vm, disks, &self.copy_pauses, should_abort))
-    }
-
     fn addresses(&self, vm: VmId) -> HypervisorResult<Vec<IpAddr>> {
         self.call(|connection| connection.addresses(vm))
     }
@@ -486,11 +477,12 @@ impl BlockDriver for Libvirt {
         self.call(|connection| connection.record_writers(vm))
     }
 
-    fn open_disks(
-        &self,
-        spec: &DomainSpec,
-    ) -> HypervisorResult<BTreeMap<DiskLocation, DiskBitmaps>> {
-        self.call(|connection| connection.open_disks(spec))
+    fn check_disks(&self, spec: &DomainSpec) -> HypervisorResult<()> {
+        self.call(|connection| connection.check_disks(spec))
+    }
+
+    fn open_disks(&self, vm: VmId) -> HypervisorResult<BTreeMap<DiskLocation, DiskBitmaps>> {
+        self.call(|connection| connection.open_disks(vm))
     }
 
     fn edit_bitmaps(

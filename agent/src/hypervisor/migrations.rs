@@ -16,6 +16,7 @@ use novacron_protocol::{Bitrate, ByteCount, VmId};
 use super::binding::HostBinding;
 use super::nic_mapping::NicMoves;
 use super::{DiskKind, DomainDisk, HypervisorResult, NicLink};
+use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskCopy, DiskLocation, StorageResult};
 
 /// Longest time that a guest may stay paused while its disk mirrors start.
@@ -103,7 +104,7 @@ pub trait MigrationDriver: Send + Sync {
         &self,
         vm: VmId,
         copy: &DiskCopy,
-        should_abort: &dyn Fn() -> bool,
+        observer: &dyn CopyObserver,
         commit: &dyn Fn() -> StorageResult<()>,
     ) -> HypervisorResult<()>;
 

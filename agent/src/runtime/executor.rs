@@ -191,7 +191,6 @@ impl Executor {
                 let copier = self.copier.clone();
                 let undefine = move |hypervisor: &dyn Hypervisor| {
                     let _hold = copier.hold(vm);
-                    copier.abort_clone(vm);
                     hypervisor.undefine(vm)
                 };
                 self.calls.task_then(vm, undefine, remove);

@@ -1,8 +1,7 @@
 //! Point-in-time copies of VM disks, for backups, cloning, replication and export.
 //!
-//! A copy has the same backing image as its source. A running guest keeps running, so the copy is
-//! crash-consistent. The disks of a stopped VM are read as files, and the VM is not started until
-//! the copy ends.
+//! A copy has the same backing image as its source. The disks of a running guest are read from a
+//! [`capture`]. Those of a stopped VM are read as files, and the VM is not started until the copy ends.
 
 pub(crate) mod capture;
 mod claims;
@@ -17,21 +16,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use capture::CaptureResult;
 use claims::{DiskClaim, DiskClaims};
 use novacron_agent_core::TaskOutcome;
-use novacron_daemon::Clock;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::replica::ReplicaFile;
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ByteCount, Timestamp, VmId};
+use novacron_protocol::{ByteCount, VmId};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::PoolDisk;
 use crate::blocking;
-use crate::disk::{DiskCopy, StorageError, StorageResult, qemu_img, require_space};
+use crate::disk::{StorageError, StorageResult, qemu_img, require_space};
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::images::ImageStore;
-use crate::storage::layout::{CopyPlan, VmFiles};
+use crate::storage::layout::{CopyPlan, FirmwareState, VmFiles};
 
 /// Copies VM disks within this host, for cloning, replication and export.
 #[derive(Debug, Clone)]
@@ -105,16 +104,20 @@ impl DiskCopier {
         }
     }
 
-    /// Aborts the disk copies that a previous agent process started for replication or export. QEMU
-    /// may still be running their mirror jobs.
+    /// Removes the copies that a previous agent process began for replication or export.
     pub(crate) fn abort_stale_copies(&self) -> HypervisorResult<()> {
         for vm in self.vms.left_outgoing() {
             let _claim = self.hold(vm);
-            self.hypervisor.copy_disks(vm, &[], &|| false)?;
+            self.end_mirrors(vm)?;
             let removed = self.vms.remove_outgoing(vm).and_then(|()| self.vms.remove_export(vm));
             removed.map_err(|error| HypervisorError::Refused(error.to_string()))?;
         }
         Ok(())
+    }
+
+    /// Ends the mirror jobs with which an agent of release 0.2.0 was copying the disks when it stopped.
+    fn end_mirrors(&self, vm: VmId) -> HypervisorResult<()> {
+        self.hypervisor.migrations().map_or(Ok(()), |driver| driver.end_block_copies(vm).map(drop))
     }
 
     /// Fences the previous writers of the disks in the spec of `vm`.
@@ -124,7 +127,7 @@ impl DiskCopier {
         self.hypervisor.block().map_or(Ok(()), |driver| driver.claim_disks(vm.id, vm.epoch, &disks))
     }
 
-    /// Claims the VM's RBD images. If it has failed over to this host, also fetches its firmware
+    /// Claims the VM's shared disks. If it has failed over to this host, also fetches its firmware
     /// state and snapshot metadata.
     pub(crate) async fn load_shared_state(&self, vm: &DesiredVm) -> StorageResult<()> {
         if self.vms.shared_pools(vm).is_empty() {
@@ -164,17 +167,6 @@ impl DiskCopier {
         copied.unwrap_or_else(|error| Err(StorageError::Unavailable(error.to_string())))
     }
 
-    /// Aborts any unfinished disk cloning whose destination is `vm`. Called before `vm` is removed.
-    pub(crate) fn abort_clone(&self, vm: VmId) {
-        if let Some(source) = self.vms.copied_from(vm)
-            && !self.claims.is_cloned(source)
-        {
-            // Abort the source VM's disk mirror jobs, by calling `copy_disks` with no disks. Ignore
-            // errors, because a leftover job can only delay a later migration of that VM.
-            let _ = self.hypervisor.copy_disks(source, &[], &|| false);
-        }
-    }
-
     fn clone_disks(
         &self,
         vm: &DesiredVm,
@@ -186,18 +178,17 @@ impl DiskCopier {
                 "another clone of the source VM is in progress".to_owned(),
             ));
         };
-        self.end_stale_capture(source);
-        let copied = self.clone_claimed(vm, source, cancellation);
-        drop(claim);
+        let copied = self.clone_claimed(vm, &Arc::new(claim), cancellation);
         if cancellation.is_cancelled() { Ok(TaskOutcome::Abandoned) } else { copied }
     }
 
     fn clone_claimed(
         &self,
         vm: &DesiredVm,
-        source: VmId,
+        claim: &Arc<DiskClaim>,
         cancellation: &CancellationToken,
     ) -> StorageResult<TaskOutcome> {
+        let source = claim.vm();
         if self.vms.copied_from(vm.id).is_some() || self.vms.has_partial_shared_clone(vm)? {
             self.discard_partial_clone(vm, source)?;
         }
@@ -208,10 +199,15 @@ impl DiskCopier {
         check_free_space(&copies, ByteCount::ZERO)?;
         self.vms.mark_copying(vm.id, source).map_err(disk)?;
         self.vms.mark_shared_clone(vm, true)?;
-        let filled = self.fill(&copies, source, Clock::start(), &|| cancellation.is_cancelled());
-        let filled =
-            filled.and_then(|_| sync(&copies)).and_then(|()| self.copy_firmware(source, vm.id));
-        let whole = filled.and_then(|()| self.vms.mark_copied(vm.id).map_err(disk));
+        let filled = self.fill(&copies, claim, vm.id, cancellation, &|| false);
+        // The firmware state holds the boot entries and the keys of encrypted disks.
+        let whole = filled.map_err(StorageError::from).and_then(|firmware| {
+            sync(&copies)?;
+            self.vms
+                .set_firmware(vm.id, &firmware)
+                .and_then(|()| self.vms.mark_copied(vm.id))
+                .map_err(disk)
+        });
         if whole.is_err() {
             // The clone probably failed because the disk is full, so delete its partial files.
             let _ = self.discard_partial_clone(vm, source);
@@ -219,14 +215,9 @@ impl DiskCopier {
         whole.and_then(|()| self.vms.mark_shared_clone(vm, false)).map(|()| TaskOutcome::Done)
     }
 
-    /// Cleans up after a failed attempt to clone `source` as `vm`. Aborts the disk mirror jobs of
-    /// `source`, then deletes the files of `vm`.
-    ///
-    /// The files go last because they mark the clone as unfinished, which makes the agent retry a
-    /// failed abort. Without that retry, `source` could stay paused.
+    /// Deletes the files of a failed attempt to clone `source` as `vm`.
     fn discard_partial_clone(&self, vm: &DesiredVm, source: VmId) -> StorageResult<()> {
-        let ended = self.hypervisor.copy_disks(source, &[], &|| false);
-        ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
+        self.end_mirrors(source).map_err(|error| StorageError::Unavailable(error.to_string()))?;
         if self.vms.has_partial_shared_clone(vm)? {
             let disks = self.vms.disks(vm)?;
             disks.iter().try_for_each(|disk| disk.backend.remove(&disk.key))?;
@@ -234,36 +225,31 @@ impl DiskCopier {
         self.vms.remove(vm.id)
     }
 
-    /// Makes the point-in-time disk `copies` of the VM `source`. Returns the point in time that
-    /// they capture.
+    /// Makes `copies` of the claimed VM's disks at one instant, and returns its firmware state at that
+    /// instant. The progress is listed under `subject`.
     fn fill(
         &self,
         copies: &[CopyPlan],
-        source: VmId,
-        clock: Clock,
+        claim: &Arc<DiskClaim>,
+        subject: VmId,
+        cancellation: &CancellationToken,
         should_abort: &dyn Fn() -> bool,
-    ) -> StorageResult<Timestamp> {
-        copies.iter().try_for_each(CopyPlan::make_empty)?;
-        let located: Vec<DiskCopy> = copies.iter().map(CopyPlan::locations).collect();
-        let closed = self.hypervisor.copy_disks(source, &located, should_abort).map_err(
-            |error| match error {
-                HypervisorError::Refused(text) => StorageError::Refused(text),
-                error => StorageError::Unavailable(error.to_string()),
-            },
-        )?;
-        let at = clock.timestamp();
-        for CopyPlan { from, to, base } in
-            copies.iter().filter(|it| closed.contains(&it.locations()))
-        {
-            to.backend.import(&to.key, &from.location(), base.as_ref(), should_abort)?;
+    ) -> CaptureResult<FirmwareState> {
+        let should_abort = || cancellation.is_cancelled() || should_abort();
+        let running = self.vms.dirs().copies.begin(subject.as_uuid(), &should_abort);
+        let (open, capture) = self.capture_open(copies, claim, cancellation)?;
+        for (index, copy @ CopyPlan { from, to, base }) in copies.iter().enumerate() {
+            running.begin_disk(index, copies.len());
+            let Some(at) = open.iter().position(|other| std::ptr::eq(*other, copy)) else {
+                to.backend.import(&to.key, &from.location(), base.as_ref(), &running)?;
+                continue;
+            };
+            copy.make_empty()?;
+            let written = capture.disks[at].write_to(&to.location(), base.is_some(), &running);
+            // The capture knows whether a failure is worth a retry.
+            written.or_else(|error| capture.check().and(Err(error.into())))?;
         }
-        Ok(at)
-    }
-
-    /// Copies the UEFI variables and TPM state, which hold the boot entries and the keys of
-    /// encrypted disks.
-    fn copy_firmware(&self, source: VmId, vm: VmId) -> StorageResult<()> {
-        self.vms.firmware(source).and_then(|state| self.vms.set_firmware(vm, &state)).map_err(disk)
+        Ok(capture.firmware)
     }
 }
 
@@ -294,6 +280,7 @@ mod tests {
     use std::process::Command;
     use std::time::Duration;
 
+    use novacron_daemon::Clock;
     use novacron_protocol::vm::DataDisk;
 
     use super::*;

@@ -49,7 +49,7 @@ use crate::storage::volumes::VolumeStore;
 pub(crate) use disks::CopyPlan;
 pub(crate) use firmware::FirmwareState;
 pub(crate) use moved::MoveProgress;
-pub(crate) use replicas::file_name;
+pub(crate) use replicas::{file_name, replica_file};
 pub(crate) use restored::RestoredDisk;
 
 /// Manages the directories and files of all VMs on this host.

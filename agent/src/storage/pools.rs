@@ -24,6 +24,7 @@ use tokio::time::sleep;
 use crate::backend::directory::DirectoryBackend;
 use crate::backend::{self, PoolDisk, PoolKey, StorageBackend};
 use crate::blocking;
+use crate::disk::progress::RunningCopies;
 use crate::disk::{StorageError, StorageResult};
 
 /// The storage that holds VM disks. The pool `None` is the host's default directory.
@@ -36,6 +37,7 @@ pub struct StoragePools {
     hung: Arc<Mutex<BTreeSet<PathBuf>>>,
     /// Local pools that were mounted at their last check.
     mounted: watch::Sender<BTreeSet<Option<Name>>>,
+    pub(crate) copies: RunningCopies,
 }
 
 #[derive(Debug)]
@@ -75,7 +77,14 @@ impl StoragePools {
     /// If the list exists but cannot be read.
     pub fn open(data_dir: &Path, default_dir: PathBuf) -> io::Result<Self> {
         let (local, (pools, hung, mounted)) = (LocalDirs::open(data_dir)?, Default::default());
-        let dirs = Self { default_dir, pools, local: Arc::new(local), hung, mounted };
+        let dirs = Self {
+            default_dir,
+            pools,
+            local: Arc::new(local),
+            hung,
+            mounted,
+            copies: RunningCopies::default(),
+        };
         dirs.is_mounted(None);
         Ok(dirs)
     }
@@ -293,6 +302,8 @@ mod tests {
     use novacron_protocol::storage::pool::PoolHealth;
 
     use super::identity::MARKER;
+    use novacron_protocol::storage::pool::PoolBackend;
+
     use super::*;
 
     #[test]

@@ -108,8 +108,8 @@ impl VolumeStore {
                 disk.backend.grow(&disk.key, *size)?;
                 (*id, disk)
             }
-            VolumeRequest::Move { id, from, to } => {
-                return self.transfer(*id, from.as_ref(), to.as_ref());
+            VolumeRequest::Move { id, from, to, is_cancelled } => {
+                return self.transfer(*id, from.as_ref(), to.as_ref(), &|| *is_cancelled);
             }
             VolumeRequest::Delete { id } => {
                 let (_, disk) = self.locate(*id)?;

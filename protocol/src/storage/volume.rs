@@ -46,5 +46,7 @@ pub enum VolumeRequest {
         id: VolumeId,
         from: Option<Name>,
         to: Option<Name>,
+        /// Stops the copy. The request still succeeds if the volume has moved.
+        is_cancelled: bool,
     },
 }

@@ -183,6 +183,8 @@ pub enum CallRequest {
     Evacuate { vm: VmId },
     /// Asks a member for the latest digests of its state. Only members may ask.
     StateDigests,
+    /// Fetches the progress of the copy that fills or moves the VM or volume with this id.
+    CopyProgress(crate::ObjectId),
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -272,6 +274,8 @@ pub enum CallResponse {
     Federation(Box<super::federation::FederationResponse>),
     /// Digests of a member's state after the given log entries, oldest first.
     StateDigests(Vec<(LogIndex, Digest)>),
+    /// `None` if no such copy is running.
+    CopyProgress(Option<crate::storage::copy::CopyProgress>),
 }
 
 /// Result of a command that was forwarded to the leader.

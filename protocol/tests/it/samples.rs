@@ -19,6 +19,7 @@ use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
+use novacron_protocol::storage::copy::CopyProgress;
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::{FileRole, ImageManifest};
 use novacron_protocol::storage::pool::DiskCache;
@@ -564,6 +565,8 @@ samples!(request: CallRequest {
         CallRequest::RecordBackup(Box::new(values::backup_report())),
     "backup-progress": CallRequest::BackupProgress { manifest: _ } =>
         CallRequest::BackupProgress { manifest: values::backup_report().request.manifest },
+    "copy-progress": CallRequest::CopyProgress(_) =>
+        CallRequest::CopyProgress(novacron_protocol::ObjectId::from_uuid(vm().as_uuid())),
     "maintenance": CallRequest::Maintenance(_) =>
         CallRequest::Maintenance(Box::new(StepRequest { id: novacron_protocol::ObjectId::from_uuid(host().as_uuid()), start: None })),
     "site-peers": CallRequest::SitePeers { image: _ } => CallRequest::SitePeers { image: ImageId(Digest([1; 32])) },
@@ -612,7 +615,7 @@ samples!(request: CallRequest {
 samples!(volume_request: VolumeRequest {
     "create": VolumeRequest::Create(_) => VolumeRequest::Create(volume()),
     "move": VolumeRequest::Move { .. } =>
-        VolumeRequest::Move { id: volume().id, from: volume().pool, to: None },
+        VolumeRequest::Move { id: volume().id, from: volume().pool, to: None, is_cancelled: false },
     "grow": VolumeRequest::Grow { id: _, size: _ } =>
         VolumeRequest::Grow { id: volume().id, size: ByteCount::gib(2) },
     "delete": VolumeRequest::Delete { id: _ } => VolumeRequest::Delete { id: volume().id },
@@ -712,6 +715,8 @@ samples!(response: CallResponse {
         CallResponse::BackupFiles(FileReply::File { size_bytes: 7 }),
     "backup-progress": CallResponse::BackupProgress(_) =>
         CallResponse::BackupProgress(Some(BackupProgress { percent: 5, ..Default::default() })),
+    "copy-progress": CallResponse::CopyProgress(_) =>
+        CallResponse::CopyProgress(Some(CopyProgress { percent: 5, elapsed: novacron_protocol::Millis(9) })),
     "maintenance": CallResponse::Maintenance(_) => CallResponse::Maintenance(StepStatus::Done(Box::default())),
     "site-peers": CallResponse::SitePeers(_) => CallResponse::SitePeers(vec![(host(), address("192.0.2.7:7412"))]),
     "guest-access": CallResponse::GuestAccess(_) => CallResponse::GuestAccess(GuestResponse::Written),

@@ -49,6 +49,8 @@ pub fn supervise(
     command.stdin(stdin).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let (mut child, started) = (command.spawn().map_err(failed)?, Instant::now());
     loop {
+        // Asking first lets the callback see the program's last words.
+        let status = child.try_wait()?;
         let tail =
             stdout.metadata().and_then(|it| read(&stdout, it.len().saturating_sub(TAIL_BYTES)));
         if should_abort(&tail.unwrap_or_default()) {
@@ -56,7 +58,7 @@ pub fn supervise(
             let text = format!("{name} timed out or was cancelled");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
-        if let Some(status) = child.try_wait()? {
+        if let Some(status) = status {
             return Ok(Output { status, stdout: read(&stdout, 0)?, stderr: read(&stderr, 0)? });
         }
         // Most programs end within milliseconds, and the others within hours.

@@ -25,7 +25,6 @@ use super::qemu::{BlockNode, QemuMonitor};
 use super::{CallError, CallResult, guest_agent};
 use crate::disk::DiskLocation;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan, GRANULARITY_BYTES};
-use crate::hypervisor::DomainSpec;
 use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::xml::element;
 
@@ -40,12 +39,8 @@ struct QemuJob {
 }
 
 impl Connection {
-    pub(super) fn open_disks(
-        &self,
-        spec: &DomainSpec,
-    ) -> CallResult<BTreeMap<DiskLocation, DiskBitmaps>> {
-        self.check_disks(spec)?;
-        self.if_active(spec.vm, open_disks).map(Option::unwrap_or_default)
+    pub(super) fn open_disks(&self, vm: VmId) -> CallResult<BTreeMap<DiskLocation, DiskBitmaps>> {
+        self.if_active(vm, open_disks).map(Option::unwrap_or_default)
     }
 
     pub(super) fn edit_bitmaps(
@@ -170,6 +165,16 @@ fn begin_export(domain: &Domain, plan: &ExportPlan) -> CallResult<bool> {
             "node-name": overlay,
             "name": disk.node,
             "bitmaps": disk.bitmap.as_slice(),
+        }));
+        // The disk itself tells which clusters it has. Later writes only add to them.
+        exports.extend(disk.top_layer.iter().map(|name| {
+            json!({
+                "type": "nbd",
+                "id": format!("{overlay}-top"),
+                "node-name": disk.node,
+                "name": name,
+                "allocation-depth": true,
+            })
         }));
     }
     let address = json!({ "type": "unix", "data": { "path": plan.socket.to_string_lossy() } });

@@ -1,14 +1,10 @@
-//! Point-in-time copies of a running domain's disks.
+//! Block jobs of a running domain: moving a disk by a mirror, and pulling in a backing file.
 //!
-//! libvirt mirrors each disk to its copy until they are in sync. The guest agent, if present, then
-//! freezes the file systems, and the guest is paused for a few milliseconds while all mirrors are
-//! detached, so the copies are mutually consistent. Some QEMU versions also need a pause while the
-//! mirrors start. The domain never switches to the copies, so a failure cannot lose data.
+//! For a move, the guest is paused from before the pivot until the caller has recorded it durably.
+//! During that time both disks have the same content, so a crash loses no write, whichever one is used
+//! next. Some QEMU versions also need a pause while the mirror starts.
 
 #![allow(unsafe_code)]
-
-mod pivot;
-mod target_links;
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -26,19 +22,18 @@ use virt::sys;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
-use super::{CallError, CallResult, guest_agent, ownership};
-use crate::disk::{DiskCopy, DiskLocation, mirror_target};
+use super::{CallError, CallResult, ownership};
+use crate::disk::progress::CopyObserver;
+use crate::disk::{DiskCopy, DiskLocation, StorageResult, mirror_target};
 use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::XmlWriter;
-use target_links::TargetLinks;
 
 /// Polling interval for mirror progress.
 const POLL: Duration = Duration::from_millis(100);
 /// Polling interval for mirror progress while the guest is paused.
 const POLL_WHILE_PAUSED: Duration = Duration::from_millis(2);
-/// Time allowed for disk mirrors to catch up with the guest's writes. It applies once before the
-/// guest is paused and again while it is paused.
+/// Time allowed for a mirror to catch up with the guest's writes before the guest is paused.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Guests that are paused for a disk copy. The driver reports them as running, so that the
@@ -88,171 +83,132 @@ impl CopyPauses {
 }
 
 impl Connection {
-    pub(super) fn copy_disks(
-        &self,
-        vm: VmId,
-        copies: &[DiskCopy],
-        copy_pauses: &CopyPauses,
-        should_abort: &dyn Fn() -> bool,
-    ) -> CallResult<Vec<DiskCopy>> {
+    /// See [`crate::hypervisor::migrations::MigrationDriver::end_block_copies`].
+    pub(super) fn end_block_copies(&self, vm: VmId) -> CallResult<Vec<DiskLocation>> {
         let domain = match self.domain(vm) {
-            Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(copies.to_vec()),
+            Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(Vec::new()),
             other => other?,
         };
         if !domain.is_active()? {
-            return Ok(copies.to_vec());
-        }
-        let xml = domain.xml_desc(0)?;
-        end_mirrors(&domain, &xml)?;
-        if copies.is_empty() {
-            // A previous agent process may have exited while the guest's file systems were frozen.
-            guest_agent::thaw_if_connected(&domain);
             return Ok(Vec::new());
         }
-        let is_open = |copy: &DiskCopy| disk_at(&xml, &copy.from.resolve().0).is_some();
-        let (mut open, closed): (Vec<_>, Vec<_>) = copies.iter().cloned().partition(is_open);
-        for copy in &mut open {
-            copy.from = copy.from.resolve().0;
+        end_mirrors(&domain, &domain.xml_desc(0)?)?;
+        Ok(disks(&domain.xml_desc(0)?).filter_map(source::of_disk).collect())
+    }
+
+    /// See [`crate::hypervisor::migrations::MigrationDriver::move_disk`].
+    pub(super) fn move_disk(
+        &self,
+        vm: VmId,
+        copy: &DiskCopy,
+        pauses: &CopyPauses,
+        observer: &dyn CopyObserver,
+        commit: &dyn Fn() -> StorageResult<()>,
+    ) -> CallResult<()> {
+        let domain = self.domain(vm)?;
+        QemuMonitor(&domain).activate_disks()?;
+        let mirror =
+            Mirror { domain: &domain, disk: target_of(&domain, &copy.from)?, copy, observer };
+        mirror.start(vm, pauses)?;
+        mirror.await_ready()?;
+        self.record_writers(vm)?;
+        // The pivot copies the rest, so a guest that keeps writing only makes its pause longer.
+        let deadline = Instant::now() + SYNC_TIMEOUT;
+        while !is_synced(&domain, &mirror.disk)? && Instant::now() < deadline {
+            thread::sleep(POLL);
         }
-        let _links = TargetLinks::substitute(vm, &mut open);
-        self.define_secrets(&Vec::from_iter(open.iter().map(|copy| copy.to.clone())))?;
-        let finish = || {
-            // Freezing the guest's file systems flushed more data to disk. Mirror that data before
-            // pausing the guest, to keep the pause short.
-            await_synced(&domain, &open, POLL)?;
-            copy_pauses.while_paused(vm, &domain, || detach_mirrors(&domain, &open))
-        };
-        let copied = start_copies(vm, &domain, &open, copy_pauses, should_abort)
-            .and_then(|()| await_ready(&domain, &open, should_abort))
-            .and_then(|()| guest_agent::with_frozen_file_systems(&domain, finish));
-        if copied.is_err() {
-            if !domain.is_active()? {
-                return Err(CallError::Busy("the VM stopped during a disk copy".to_owned()));
+        mirror.check_not_cancelled()?;
+        let was_running = domain.state()?.0 == DomainState::Running.into();
+        if was_running {
+            domain.suspend()?;
+        }
+        pivot(&domain, copy)?;
+        commit()?;
+        if was_running {
+            domain.resume()?;
+        }
+        Ok(())
+    }
+}
+
+/// The mirror job of one disk.
+struct Mirror<'a> {
+    domain: &'a Domain,
+    /// The disk's target name, such as `vda`.
+    disk: PathBuf,
+    copy: &'a DiskCopy,
+    observer: &'a dyn CopyObserver,
+}
+
+impl Mirror<'_> {
+    /// Starts the job, with the precautions that QEMU needs to miss no data.
+    fn start(&self, vm: VmId, pauses: &CopyPauses) -> CallResult<()> {
+        let (domain, DiskCopy { to, base, .. }) = (self.domain, self.copy);
+        if let Some((image, _)) = base {
+            mirror_target::prepare(to, image.virtual_size.0)
+                .map_err(|error| CallError::Refused(format!("cannot prepare {to}: {error}")))?;
+        }
+        if !QemuMonitor(domain).version()?.misses_early_writes() {
+            return begin_mirror(domain, self.copy);
+        }
+        // QEMU zeroes a target without a backing image when the job starts. That is slow only the first
+        // time, so a throwaway job shortens the guest's pause.
+        if base.is_none() {
+            self.begin_and_await_start(None)?;
+            end_mirror(domain, &self.disk)?;
+        }
+        // A migration may have cancelled this copy, and libvirt would refuse to resume its guest.
+        self.check_not_cancelled()?;
+        let deadline = Instant::now() + MIRROR_START_TIMEOUT;
+        pauses.while_paused(vm, domain, || self.begin_and_await_start(Some(deadline)))
+    }
+
+    fn begin_and_await_start(&self, deadline: Option<Instant>) -> CallResult<()> {
+        begin_mirror(self.domain, self.copy)?;
+        while QemuMonitor(self.domain).mirrors_started()? == 0 {
+            // Only the error matters, which reports a failed job.
+            self.is_ready()?;
+            if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+                return Err(CallError::Refused(MIRROR_START_FAILED.to_owned()));
             }
-            end_mirrors(&domain, &domain.xml_desc(0)?)?;
+            self.check_not_cancelled()?;
+            thread::sleep(POLL_WHILE_PAUSED);
         }
-        copied.map(|()| closed)
+        Ok(())
     }
-}
 
-/// Starts a mirror job for each copy, with the precautions that QEMU needs to miss no data.
-fn start_copies(
-    vm: VmId,
-    domain: &Domain,
-    copies: &[DiskCopy],
-    copy_pauses: &CopyPauses,
-    should_abort: &dyn Fn() -> bool,
-) -> CallResult<()> {
-    for DiskCopy { to, base, .. } in copies {
-        let Some((image, _)) = base else { continue };
-        mirror_target::prepare(to, image.virtual_size.0)
-            .map_err(|error| CallError::Refused(format!("cannot prepare {to}: {error}")))?;
+    fn await_ready(&self) -> CallResult<()> {
+        while !self.is_ready()? {
+            if let Some(job) = block_job(self.domain, &self.disk)?.filter(|job| job.end > 0) {
+                self.observer.report(job.cur as f64 / job.end as f64);
+            }
+            self.check_not_cancelled()?;
+            thread::sleep(POLL);
+        }
+        Ok(())
     }
-    match QemuMonitor(domain).version()?.misses_early_writes() {
-        true => begin_mirrors_paused(vm, domain, copies, copy_pauses, should_abort),
-        false => begin_mirrors(domain, copies),
+
+    fn check_not_cancelled(&self) -> CallResult<()> {
+        match self.observer.should_abort() {
+            true => Err(CallError::Busy("the disk copy was cancelled".to_owned())),
+            false => Ok(()),
+        }
     }
-}
 
-fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
-    copies.iter().try_for_each(|copy| begin_mirror(domain, copy))
-}
-
-/// Starts the disk mirror jobs with the guest paused, because some QEMU versions miss guest writes
-/// while a mirror job starts.
-fn begin_mirrors_paused(
-    vm: VmId,
-    domain: &Domain,
-    copies: &[DiskCopy],
-    copy_pauses: &CopyPauses,
-    should_abort: &dyn Fn() -> bool,
-) -> CallResult<()> {
-    // Run throwaway mirror jobs first, to shorten the guest's pause while the real jobs start. When
-    // a job starts, QEMU zeroes its target file unless the file has a backing image. Zeroing is
-    // slow only the first time, because it must allocate the qcow2 tables.
-    let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
-    begin_mirrors(domain, &bare)?;
-    await_started(domain, &bare, || check_not_cancelled(should_abort))?;
-    bare.iter().try_for_each(|copy| end_mirror(domain, &target_of(domain, &copy.from)?))?;
-    // Check for cancellation before pausing the guest. A migration may have started and cancelled
-    // this copy, and libvirt would refuse to resume the migrating guest.
-    check_not_cancelled(should_abort)?;
-    let deadline = Instant::now() + MIRROR_START_TIMEOUT;
-    copy_pauses.while_paused(vm, domain, || {
-        begin_mirrors(domain, copies)?;
-        await_started(domain, copies, || match Instant::now() < deadline {
-            true => check_not_cancelled(should_abort),
-            false => Err(CallError::Refused(MIRROR_START_FAILED.to_owned())),
-        })
-    })
-}
-
-fn await_started(
-    domain: &Domain,
-    copies: &[DiskCopy],
-    check_deadline: impl Fn() -> CallResult<()>,
-) -> CallResult<()> {
-    while QemuMonitor(domain).mirrors_started()? < copies.len() {
-        // Call `is_ready` only for its error, which reports a failed disk mirror job.
-        is_ready(domain, copies)?;
-        check_deadline()?;
-        thread::sleep(POLL_WHILE_PAUSED);
-    }
-    Ok(())
-}
-
-/// Waits until every mirror is in libvirt's ready state.
-fn await_ready(
-    domain: &Domain,
-    copies: &[DiskCopy],
-    should_abort: &dyn Fn() -> bool,
-) -> CallResult<()> {
-    while !is_ready(domain, copies)? {
-        check_not_cancelled(should_abort)?;
-        thread::sleep(POLL);
-    }
-    Ok(())
-}
-
-fn check_not_cancelled(should_abort: &dyn Fn() -> bool) -> CallResult<()> {
-    match should_abort() {
-        true => Err(CallError::Busy("the disk copy was cancelled".to_owned())),
-        false => Ok(()),
-    }
-}
-
-fn is_ready(domain: &Domain, copies: &[DiskCopy]) -> CallResult<bool> {
-    let xml = domain.xml_desc(0)?;
-    copies.iter().try_fold(true, |all, copy| {
+    fn is_ready(&self) -> CallResult<bool> {
         let text = "cannot copy disk: the mirror job failed, possibly for lack of disk space";
+        let xml = self.domain.xml_desc(0)?;
         let ready =
-            mirror_of(&xml, &copy.from).ok_or_else(|| CallError::Refused(text.to_owned()))?;
-        Ok(all && ready == Some("yes"))
-    })
+            mirror_of(&xml, &self.copy.from).ok_or_else(|| CallError::Refused(text.to_owned()))?;
+        Ok(ready == Some("yes"))
+    }
 }
 
-/// Waits for a paused guest's disk mirrors to copy all pending data, then ends the mirror jobs.
-fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> CallResult<()> {
-    if !await_synced(domain, copies, POLL_WHILE_PAUSED)? {
-        return Err(CallError::Busy("timed out waiting for disk mirrors to sync".to_owned()));
-    }
-    copies.iter().try_for_each(|copy| end_mirror(domain, &target_of(domain, &copy.from)?))
-}
-
-/// Waits until the mirrors have no pending data. Returns `false` on timeout, which can happen while
-/// the guest writes.
-fn await_synced(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> CallResult<bool> {
-    let deadline = Instant::now() + SYNC_TIMEOUT;
-    for copy in copies {
-        let target = target_of(domain, &copy.from)?;
-        while !is_synced(domain, &target)? {
-            if Instant::now() > deadline {
-                return Ok(false);
-            }
-            thread::sleep(poll);
-        }
-    }
-    Ok(true)
+fn pivot(domain: &Domain, copy: &DiskCopy) -> CallResult<()> {
+    abort_job(domain, &target_of(domain, &copy.from)?, sys::VIR_DOMAIN_BLOCK_JOB_ABORT_PIVOT)?;
+    let has_switched = domain.is_active()? && disk_at(&domain.xml_desc(0)?, &copy.to).is_some();
+    let failed = || CallError::Refused("the guest did not switch to the copy".to_owned());
+    has_switched.then_some(()).ok_or_else(failed)
 }
 
 /// Aborts all mirror jobs of a domain, leaving their copies unusable.

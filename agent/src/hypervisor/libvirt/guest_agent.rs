@@ -230,13 +230,6 @@ fn freeze(domain: &Domain) -> Result<(), Error> {
     with_agent_timeout(domain, FREEZE_TIMEOUT_S, freeze)
 }
 
-/// Thaws file systems that a previous agent process may have left frozen.
-pub(super) fn thaw_if_connected(domain: &Domain) {
-    if is_agent_connected(domain) {
-        thaw(domain);
-    }
-}
-
 /// Thaws the guest's file systems, retrying in the background until the guest agent responds. A
 /// guest that stays frozen hangs.
 fn thaw(domain: &Domain) {

@@ -29,6 +29,7 @@ use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::stats::for_each_number;
 use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, network, ownership};
+use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskCopy, DiskLocation, StorageResult};
 use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{
@@ -165,10 +166,10 @@ impl MigrationDriver for Libvirt {
         &self,
         vm: VmId,
         copy: &DiskCopy,
-        should_abort: &dyn Fn() -> bool,
+        observer: &dyn CopyObserver,
         commit: &dyn Fn() -> StorageResult<()>,
     ) -> HypervisorResult<()> {
-        self.call(|it| it.move_disk(vm, copy, &self.copy_pauses, should_abort, commit))
+        self.call(|it| it.move_disk(vm, copy, &self.copy_pauses, observer, commit))
     }
 
     fn end_block_copies(&self, vm: VmId) -> HypervisorResult<Vec<DiskLocation>> {

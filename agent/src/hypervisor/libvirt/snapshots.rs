@@ -280,6 +280,7 @@ fn leaf<'a>(xml: &'a str, tag: &str) -> &'a str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::qemu_img;
 
     #[test]
     fn disk_that_keeps_its_path_and_snapshot_can_still_be_detached() {

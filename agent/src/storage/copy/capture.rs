@@ -8,19 +8,21 @@
 mod failure;
 mod reader;
 mod session;
+mod writer;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use failure::{CaptureResult, FirstFailure};
+use failure::FirstFailure;
 use novacron_daemon::Clock;
 use novacron_protocol::backup::catalog::BackupConsistency;
 use novacron_protocol::storage::replica::ReplicaFile;
 use novacron_protocol::vm::DiskOrigin;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ObjectId, Timestamp, VmId};
-use session::{CaptureSession, SessionWatcher};
+use session::{CaptureSession, SessionWatcher, check_reserve};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -29,12 +31,12 @@ use super::claims::DiskClaim;
 use crate::disk::nbd::QemuNbd;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan, ExportedDisk};
 use crate::disk::{DiskLocation, link, qemu_img};
-use crate::storage::layout::{FirmwareState, file_name};
+use crate::hypervisor::Hypervisor;
+use crate::storage::layout::{CopyPlan, FirmwareState, file_name, replica_file};
 
 pub(crate) use crate::disk::tracking::{FullRead, Tracking};
-pub(crate) use failure::CaptureError;
+pub(crate) use failure::{CaptureError, CaptureResult};
 pub(crate) use reader::CapturedDisk;
-pub(super) use session::check_reserve;
 
 const CLAIM_POLL: Duration = Duration::from_millis(20);
 
@@ -65,6 +67,8 @@ pub(super) struct TrackedDisk {
     found: DiskBitmaps,
     /// The bitmap that has the changes since the parent.
     pub(super) changes: Result<String, FullRead>,
+    /// See [`ExportedDisk::top_layer`]. The changes are then those since the backing file.
+    top_layer: Option<String>,
 }
 
 impl DiskCopier {
@@ -88,6 +92,37 @@ impl DiskCopier {
             false => Vec::new(),
         };
         self.serve(claim, point, disks, [cancellation.clone(), preemption])
+    }
+
+    /// Captures those sources of `copies` that the guest has open, and returns their plans in the order
+    /// of the capture's disks.
+    pub(super) fn capture_open<'a>(
+        &self,
+        copies: &'a [CopyPlan],
+        claim: &Arc<DiskClaim>,
+        cancellation: &CancellationToken,
+    ) -> CaptureResult<(Vec<&'a CopyPlan>, Capture)> {
+        let vm = claim.vm();
+        self.end_capture(vm)?;
+        let open = move |hypervisor: &dyn Hypervisor| {
+            hypervisor.block().map_or(Ok(<_>::default()), |driver| driver.open_disks(vm))
+        };
+        let (mut open, mut plans, mut disks) = (self.call(open)?, Vec::new(), Vec::new());
+        for copy in copies {
+            let location = copy.from.location();
+            let Some(found) = open.remove(&location.resolve().0) else { continue };
+            // A disk that was flattened or restored does not read as its image where it is unallocated.
+            let overlay = location.file().filter(|_| copy.base.is_some());
+            let is_thin = overlay.map_or(Ok(false), qemu_img::has_backing_file)?;
+            let top_layer =
+                found.node.as_ref().filter(|_| is_thin).map(|node| format!("{node}-top"));
+            let (file, changes) = (replica_file(&copy.from), Err(FullRead::NoParent));
+            disks.push(TrackedDisk { file, location, found, changes, top_layer });
+            plans.push(copy);
+        }
+        let (point, tokens) =
+            (ObjectId::from_uuid(Uuid::nil()), [cancellation.clone(), cancellation.clone()]);
+        Ok((plans, self.serve(Arc::clone(claim), point, disks, tokens)?))
     }
 
     fn await_claim(
@@ -127,7 +162,7 @@ impl DiskCopier {
             if let Err(error) = self.edit_bitmaps(vm.id, &location, &found, edit) {
                 tracing::warn!(vm = %vm.id, %error, "cannot track the changes of a disk");
             }
-            disks.push(TrackedDisk { file, location, found, changes });
+            disks.push(TrackedDisk { file, location, found, changes, top_layer: None });
         }
         Ok(disks)
     }
@@ -150,7 +185,10 @@ impl DiskCopier {
     ) -> CaptureResult<Vec<(ReplicaFile, DiskLocation, DiskBitmaps)>> {
         let disks = self.vms.captured_disks(vm)?;
         let spec = self.vms.domain_spec(vm, &self.images)?;
-        let mut open = self.call(move |hypervisor| hypervisor.block()?.open_disks(&spec))?;
+        let mut open = self.call(move |hypervisor| {
+            let driver = hypervisor.block()?;
+            driver.check_disks(&spec).and_then(|()| driver.open_disks(spec.vm))
+        })?;
         let describe = |(file, location): (ReplicaFile, DiskLocation)| {
             let found = match (open.remove(&location.resolve().0), &location) {
                 (Some(found), _) => found,
@@ -185,11 +223,12 @@ impl DiskCopier {
     /// and the one that `claim` fires.
     pub(super) fn serve(
         &self,
-        claim: DiskClaim,
+        claim: impl Into<Arc<DiskClaim>>,
         point: ObjectId,
         disks: Vec<TrackedDisk>,
         tokens: [CancellationToken; 2],
     ) -> CaptureResult<Capture> {
+        let claim = claim.into();
         let (vm, failure) = (claim.vm(), FirstFailure::default());
         let mut session = CaptureSession::new(self.clone(), claim);
         let plan = self.plan_export(vm, &disks)?;
@@ -205,14 +244,21 @@ impl DiskCopier {
         }
         let (at, firmware) = (Clock::start().timestamp(), self.vms.firmware(vm)?);
         let mut captured = Vec::new();
-        for TrackedDisk { file, location, found, changes } in disks {
+        for TrackedDisk { file, location, found, changes, top_layer } in disks {
             let mut socket = guest_socket.clone();
             if found.node.is_none() {
                 let server = QemuNbd::read_only(&location, changes.as_deref().ok())?;
                 socket = server.socket();
                 session.servers.push(server);
             }
-            captured.push(CapturedDisk::new(file.role, socket, found, changes, failure.clone()));
+            captured.push(CapturedDisk::new(
+                file.role,
+                socket,
+                found,
+                changes,
+                top_layer,
+                failure.clone(),
+            ));
         }
         let _watcher = session.watch(tokens, failure.clone())?;
         Ok(Capture { point, at, consistency, disks: captured, firmware, failure, _watcher })
@@ -221,11 +267,16 @@ impl DiskCopier {
     /// Creates the files with which QEMU serves the disks that it has open, if there are any.
     fn plan_export(&self, vm: VmId, tracked: &[TrackedDisk]) -> CaptureResult<Option<ExportPlan>> {
         let mut disks = Vec::new();
-        for TrackedDisk { file, found, changes, .. } in tracked {
+        for TrackedDisk { file, found, changes, top_layer, .. } in tracked {
             let Some(node) = found.node.clone() else { continue };
             let scratch = self.vms.make_scratch(vm, file.pool.as_ref(), found.size_bytes)?;
             check_reserve(&scratch)?;
-            disks.push(ExportedDisk { node, scratch, bitmap: changes.clone().ok() });
+            disks.push(ExportedDisk {
+                node,
+                scratch,
+                bitmap: changes.clone().ok(),
+                top_layer: top_layer.clone(),
+            });
         }
         if disks.is_empty() {
             return Ok(None);

@@ -48,8 +48,8 @@ enum ClaimKind {
     Hold,
 }
 
-/// Time to wait for a cancelled disk copy to stop. Exceeds the 10 s allowed for libvirt to abort a
-/// disk mirror job.
+/// Time to wait for a cancelled disk copy to stop. Exceeds the 10 s allowed for QEMU to end a
+/// capture's jobs.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl DiskClaims {
@@ -89,7 +89,7 @@ impl DiskClaims {
     /// after the previous one. Returns `None` if a copy is in progress.
     pub(crate) fn between_copies(&self, vm: VmId) -> Option<DiskClaim> {
         let mut all = self.0.claims.lock();
-        if all.copied.contains_key(&vm) {
+        if all.copied.contains_key(&vm) || all.cloned.contains(&vm) {
             return None;
         }
         all.copied.insert(vm, CancellationToken::new());

@@ -79,8 +79,9 @@ impl MoveTask<'_> {
         let is_open = driver.end_block_copies(vm.id)?.contains(&source);
         self.record(MoveProgress::Copying(to.location().unique_name()))?;
         let commit = || self.record(MoveProgress::Switched);
+        let running = self.copier.vms.dirs().copies.begin(vm.id.as_uuid(), should_abort);
         if !is_open {
-            to.backend.import(&to.key, &from.location(), base.as_ref(), should_abort)?;
+            to.backend.import(&to.key, &from.location(), base.as_ref(), &running)?;
             return Ok(commit()?);
         }
         // Only between files does QEMU know what the copy can leave to the base image.
@@ -94,7 +95,7 @@ impl MoveTask<'_> {
             qemu_img::mark_zero(path, size)?;
         }
         hypervisor.block()?.claim_disks(vm.id, vm.epoch, &[copy.from.clone(), copy.to.clone()])?;
-        driver.move_disk(vm.id, &copy, should_abort, &commit)
+        driver.move_disk(vm.id, &copy, &running, &commit)
     }
 
     /// Checks that the move loses nothing, and removes dirty bitmaps, which are not copied.
@@ -107,7 +108,9 @@ impl MoveTask<'_> {
         if !vms.list_snapshots(self.vm.id, &**hypervisor)?.is_empty() {
             return refuse("the VM has snapshots, which would be lost".to_owned());
         }
-        hypervisor.block()?.open_disks(&vms.domain_spec(self.vm, images)?)?;
+        hypervisor.block()?.check_disks(&vms.domain_spec(self.vm, images)?)?;
+        // This fails while a job of QEMU is using the disks.
+        hypervisor.block()?.open_disks(self.vm.id)?;
         to.check_room_for(from)?;
         self.copier.stop_tracking(self.vm).or_else(|error| refuse(error.to_string()))
     }

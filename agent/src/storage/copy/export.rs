@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_daemon::Clock;
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::storage::replica::ReplicaFileRole;
@@ -49,7 +49,7 @@ impl DiskCopier {
         &self,
         vm: &DesiredVm,
         only: Option<&ExportFile>,
-        _claim: DiskClaim,
+        claim: DiskClaim,
         cancellation: &CancellationToken,
     ) -> StorageResult<ExportArchive> {
         let refuse = |text: &str| Err(StorageError::Refused(text.to_owned()));
@@ -57,7 +57,8 @@ impl DiskCopier {
             return refuse("its disks are still being cloned");
         }
         self.vms.remove_export(vm.id).map_err(disk)?;
-        let archive = self.copy_for_export(vm, only, &|| cancellation.is_cancelled());
+        let claim = Arc::new(claim);
+        let archive = self.copy_for_export(vm, only, &claim, cancellation);
         self.vms.remove_export(vm.id).map_err(disk)?;
         match archive {
             _ if cancellation.is_cancelled() => {
@@ -72,7 +73,8 @@ impl DiskCopier {
         &self,
         vm: &DesiredVm,
         only: Option<&ExportFile>,
-        should_abort: &dyn Fn() -> bool,
+        claim: &Arc<DiskClaim>,
+        cancellation: &CancellationToken,
     ) -> StorageResult<ExportArchive> {
         let is_wanted = |name: &ExportFile| only.is_none_or(|only| only == name);
         let disks = self.vms.export_copies(vm, &self.images)?.into_iter();
@@ -85,20 +87,20 @@ impl DiskCopier {
             .filter(|(name, _)| is_wanted(name))
             .unzip();
         check_free_space(&copies, FREE_MIN)?;
-        // The amount of data in an RBD image is not known in advance.
+        // The amount of data in a native disk is not known in advance.
         let dir = self.vms.dirs().default_dir();
-        let has_rbd = copies.iter().any(|copy| copy.from.backend.dir().is_none());
-        let is_full = || has_rbd && free_in(dir).is_ok_and(|free| free < FREE_MIN.0);
+        let has_native = copies.iter().any(|copy| copy.from.backend.dir().is_none());
+        let is_full = || has_native && free_in(dir).is_ok_and(|free| free < FREE_MIN.0);
         let was_full = Cell::new(false);
         let should_stop = || {
             was_full.set(is_full());
-            should_abort() || was_full.get()
+            was_full.get()
         };
-        let filled = self.fill(&copies, vm.id, Clock::start(), &should_stop);
-        filled.map_err(|error| if was_full.get() { no_space() } else { error })?;
+        let filled = self.fill(&copies, claim, vm.id, cancellation, &should_stop);
+        filled.map_err(|error| if was_full.get() { no_space() } else { error.into() })?;
         let mut files = Vec::new();
         for (name, copy) in names.into_iter().zip(&copies) {
-            files.push((name, flatten(&copy.to.location(), should_abort)?));
+            files.push((name, flatten(&copy.to.location(), &|| cancellation.is_cancelled())?));
         }
         for (name, role) in
             [(ExportFile::Kernel, FileRole::Kernel), (ExportFile::Initrd, FileRole::Initrd)]

@@ -4,9 +4,8 @@
 //! file in which only the changed clusters are allocated. Otherwise the disks are copied. Both are
 //! local files, so a slow link does not keep the VM's disks claimed.
 
-use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use novacron_daemon::Clock;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
@@ -16,16 +15,14 @@ use novacron_repository::DiskSource as _;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::capture::{CaptureError, CapturedDisk, Tracking, check_reserve};
+use super::capture::{CaptureError, Tracking};
 use super::claims::DiskClaim;
 use super::{DiskCopier, FileStamp, check_free_space};
-use crate::disk::nbd::{QemuNbd, RANGE_BYTES_MAX};
 use crate::disk::qemu_img;
 use crate::files::{Fsync, replace, restrict_access};
 use crate::storage::layout::file_name;
 
 const CONSUMER: &str = "replica";
-const BUFFER_BYTES: u64 = 1 << 20;
 
 /// The files that bring a replica to one point in time.
 #[derive(Debug)]
@@ -85,13 +82,13 @@ impl DiskCopier {
             for (disk, (_, path)) in capture.disks.iter().zip(&files) {
                 qemu_img::create_temporary(path, disk.size())?;
                 restrict_access(path);
-                write_patch(disk, path)?;
+                disk.write_to(&path.clone().into(), true, &|| false)?;
             }
             (at, capture.firmware)
         } else {
             check_free_space(&copies, ByteCount::ZERO)?;
-            let at = self.fill(&copies, vm.id, clock, &|| cancellation.is_cancelled())?;
-            (at, self.vms.firmware(vm.id)?)
+            let at = clock.timestamp();
+            (at, self.fill(&copies, &Arc::new(claim), vm.id, cancellation, &|| false)?)
         };
         for (role, content) in
             [(ReplicaFileRole::Nvram, firmware.nvram), (ReplicaFileRole::Tpm, firmware.tpm)]
@@ -104,29 +101,4 @@ impl DiskCopier {
         }
         Ok(ReplicaUpdate { at, point, parent, files, file_stamps })
     }
-}
-
-/// Writes the changed clusters of `disk` to the empty qcow2 file at `path`.
-fn write_patch(disk: &CapturedDisk, path: &Path) -> io::Result<()> {
-    let server = QemuNbd::writable(&path.to_owned().into())?;
-    let (patch, mut buffer) = (server.connect()?, vec![0; BUFFER_BYTES as usize]);
-    for window in split(0..disk.size(), RANGE_BYTES_MAX) {
-        for changed in disk.changed(window.clone())?.unwrap_or_else(|| Vec::from([window])) {
-            // A discarded cluster must become a zero cluster. An unallocated one means no change.
-            patch.zero(changed.clone())?;
-            for part in disk.allocated(changed)?.into_iter().flat_map(|it| split(it, BUFFER_BYTES))
-            {
-                let data = &mut buffer[..(part.end - part.start) as usize];
-                check_reserve(path)?;
-                disk.read_at(part.start, data)?;
-                patch.write_at(part.start, data)?;
-            }
-        }
-    }
-    patch.flush()
-}
-
-fn split(range: Range<u64>, part_bytes: u64) -> impl Iterator<Item = Range<u64>> {
-    let end = range.end;
-    range.step_by(part_bytes as usize).map(move |start| start..end.min(start + part_bytes))
 }

@@ -8,7 +8,7 @@ use novacron_protocol::{Name, VmId};
 
 use super::{DISK, ROOT, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
 use crate::backend::{CachedImage, PoolDisk, PoolKey};
-use crate::disk::{DiskCopy, StorageError, StorageResult};
+use crate::disk::{StorageError, StorageResult};
 use crate::storage::images::ImageStore;
 
 /// Source and destination of one disk copy.
@@ -21,16 +21,11 @@ pub(crate) struct CopyPlan {
 }
 
 impl CopyPlan {
-    /// Plans a copy of a disk of `vm`. QEMU does not know the parent of an RBD image, so it is
+    /// Plans a copy of a disk of `vm`. QEMU does not know the parent of a native disk, so it is
     /// copied in full.
     pub(super) fn new(vm: &DesiredVm, images: &ImageStore, from: PoolDisk, to: PoolDisk) -> Self {
         let image = vm.boot_disk().filter(|_| from.name.is_none() && from.backend.dir().is_some());
         Self { from, to, base: image.map(|image| (image.clone(), images.path(image.digest))) }
-    }
-
-    pub(crate) fn locations(&self) -> DiskCopy {
-        let (from, to) = (self.from.location(), self.to.location());
-        DiskCopy { from, to, is_shared: self.to.backend.is_shared(), base: self.base.clone() }
     }
 
     /// Creates the destination without data, with the virtual size of the source.

@@ -70,8 +70,8 @@ impl VmFiles {
     ) -> StorageResult<Vec<(ReplicaFile, CopyPlan)>> {
         self.require_files(vm.id)?;
         // Always create `<subdir>/<vm>` in the default storage directory, even if all disks are in
-        // storage pools. A restarted agent looks for this directory to find VMs whose disk mirror
-        // jobs it must abort. It would miss a directory in a pool that is not mounted yet.
+        // storage pools. A restarted agent looks for this directory to find the
+        // copies that it must remove. It would miss a directory in a pool that is not mounted yet.
         let own = self.subdir(subdir, None)?.join(vm.id.to_string());
         make_dir(&own).map_err(disk)?;
         let mut copies = Vec::new();
@@ -135,7 +135,7 @@ impl VmFiles {
     }
 }
 
-pub(super) fn replica_file(disk: &PoolDisk) -> ReplicaFile {
+pub(crate) fn replica_file(disk: &PoolDisk) -> ReplicaFile {
     let role = disk.name.clone().map_or(ReplicaFileRole::Root, ReplicaFileRole::Data);
     ReplicaFile { role, pool: disk.pool.clone() }
 }

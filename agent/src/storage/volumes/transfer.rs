@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::limits::{DISK_MOVES_PER_HOST_MAX, VOLUMES_PER_HOST_MAX};
-use novacron_protocol::storage::volume::{Volume, VolumeRequest};
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{Name, VolumeId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{ENDING, VolumeStore};
@@ -21,8 +22,16 @@ use crate::blocking;
 use crate::disk::{StorageError, StorageResult};
 
 /// The moves that are running, or whose failure nobody has been told.
-pub(super) type VolumeMoves = Arc<Mutex<BTreeMap<VolumeId, (VolumeRequest, MoveResult)>>>;
+pub(super) type VolumeMoves = Arc<Mutex<BTreeMap<VolumeId, VolumeMove>>>;
 type MoveResult = watch::Receiver<Option<StorageResult<()>>>;
+
+#[derive(Debug)]
+pub(super) struct VolumeMove {
+    /// The source and destination pools.
+    pools: [Option<Name>; 2],
+    cancellation: CancellationToken,
+    result: MoveResult,
+}
 
 /// Folder of incomplete copies.
 const DRAFTS: &str = "moving";
@@ -30,44 +39,66 @@ const DRAFTS: &str = "moving";
 const WAIT: Duration = Duration::from_secs(3);
 
 impl VolumeStore {
-    /// Starts the move that `request` describes, unless it is running. Returns `None` if it has not
-    /// ended after a few seconds.
+    /// Starts moving volume `id` from the first of `pools` to the second, unless that move is running.
+    /// Returns `None` if it has not ended after a few seconds.
     pub(crate) async fn await_move(
         &self,
         id: VolumeId,
-        request: VolumeRequest,
+        pools: [Option<Name>; 2],
+        is_cancelled: bool,
     ) -> Option<StorageResult<()>> {
-        let mut result = match self.begin_move(id, request) {
+        let mut result = match self.begin_move(id, pools, is_cancelled) {
             Ok(result) => result,
             Err(error) => return Some(Err(error)),
         };
         let ended = timeout(WAIT, result.wait_for(Option::is_some)).await.ok()?.ok()?.clone();
-        self.moves.lock().retain(|_, (_, other)| !other.same_channel(&result));
+        self.moves.lock().retain(|_, other| !other.result.same_channel(&result));
         ended
     }
 
-    fn begin_move(&self, id: VolumeId, request: VolumeRequest) -> StorageResult<MoveResult> {
+    fn begin_move(
+        &self,
+        id: VolumeId,
+        pools: [Option<Name>; 2],
+        is_cancelled: bool,
+    ) -> StorageResult<MoveResult> {
         let mut moves = self.moves.lock();
         let keeps_failures = moves.len() < VOLUMES_PER_HOST_MAX;
-        moves.retain(|_, (_, it)| {
-            it.borrow().as_ref().is_none_or(|end| keeps_failures && end.is_err())
+        moves.retain(|_, known| {
+            known.result.borrow().as_ref().is_none_or(|end| keeps_failures && end.is_err())
         });
-        let running = moves.values().filter(|(_, it)| it.borrow().is_none()).count();
+        let running = moves.values().filter(|known| known.result.borrow().is_none()).count();
         match moves.get(&id) {
-            Some((same, result)) if *same == request => return Ok(result.clone()),
-            Some((_, result)) if result.borrow().is_none() => {
+            Some(known) if known.pools == pools => {
+                if is_cancelled {
+                    known.cancellation.cancel();
+                }
+                return Ok(known.result.clone());
+            }
+            Some(known) if known.result.borrow().is_none() => {
                 return Err(refused("it is moving to another pool"));
             }
-            _ if running >= DISK_MOVES_PER_HOST_MAX => {
+            _ if running >= DISK_MOVES_PER_HOST_MAX && !is_cancelled => {
                 return Err(refused("its host is moving too many others"));
             }
             _ => {}
         }
         let ((result_tx, result), store) = (watch::channel(None), self.clone());
-        moves.insert(id, (request.clone(), result.clone()));
+        let (cancellation, [from, to]) = (CancellationToken::new(), pools.clone());
+        moves.insert(
+            id,
+            VolumeMove { pools, cancellation: cancellation.clone(), result: result.clone() },
+        );
         tokio::spawn(async move {
-            let ended = blocking::run_long(move || store.apply_request(&request)).await;
-            result_tx.send_replace(Some(ended.unwrap_or_else(|it| Err(refused(&it.to_string())))));
+            // A cancelled move still has to find out whether an earlier run has finished.
+            let transfer = move || {
+                store.transfer(id, from.as_ref(), to.as_ref(), &|| {
+                    is_cancelled || cancellation.is_cancelled()
+                })
+            };
+            let ended = blocking::run_long(transfer).await;
+            result_tx
+                .send_replace(Some(ended.unwrap_or_else(|error| Err(refused(&error.to_string())))));
         });
         Ok(result)
     }
@@ -78,6 +109,7 @@ impl VolumeStore {
         id: VolumeId,
         from: Option<&Name>,
         to: Option<&Name>,
+        should_abort: &dyn Fn() -> bool,
     ) -> StorageResult<()> {
         let (volume, original) = match (self.find_in(from, id)?, self.find_in(to, id)?) {
             (Some(found), None) => found,
@@ -97,7 +129,8 @@ impl VolumeStore {
         copy.check_room_for(&original)?;
         // Another host may be asked for the same move.
         let draft = PoolKey::new(DRAFTS, format!("{id}.{}{ENDING}", Uuid::new_v4()));
-        copy.backend.import(&draft, &original.location(), None, &|| false)?;
+        let running = self.dirs.copies.begin(id.as_uuid(), should_abort);
+        copy.backend.import(&draft, &original.location(), None, &running)?;
         let published = original.size().and_then(|now| match now == Some(size) {
             true => copy.backend.rename(&draft, &copy.key),
             false => Err(refused("it was attached, resized or deleted during the copy")),

@@ -18,7 +18,7 @@ pub(crate) enum CaptureError {
     Failed(String),
 }
 
-pub(super) type CaptureResult<T> = Result<T, CaptureError>;
+pub(crate) type CaptureResult<T> = Result<T, CaptureError>;
 
 impl CaptureError {
     pub(super) fn preempted() -> Self {
@@ -31,6 +31,15 @@ impl From<StorageError> for CaptureError {
         match error {
             StorageError::Unavailable(text) => Self::Interrupted(text),
             StorageError::Refused(text) => Self::Failed(text),
+        }
+    }
+}
+
+impl From<CaptureError> for StorageError {
+    fn from(error: CaptureError) -> Self {
+        match error {
+            CaptureError::Failed(text) => Self::Refused(text),
+            other => Self::Unavailable(other.to_string()),
         }
     }
 }

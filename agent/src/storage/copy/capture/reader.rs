@@ -9,7 +9,7 @@ use novacron_repository::DiskSource;
 use parking_lot::Mutex;
 
 use super::failure::{CaptureError, FirstFailure};
-use crate::disk::nbd::NbdClient;
+use crate::disk::nbd::{ExtentKind, NbdClient};
 use crate::disk::tracking::{DiskBitmaps, FullRead};
 
 /// The guest-visible content of one disk at the instant of a capture.
@@ -22,8 +22,9 @@ pub(crate) struct CapturedDisk {
     socket: PathBuf,
     /// QEMU's block node, if a guest has the disk open.
     node: Option<String>,
-    bitmap: Option<String>,
-    /// Idle connections without and with the bitmap.
+    /// The export and extents that tell the changes, if they are known.
+    changes: Option<(String, ExtentKind)>,
+    /// Idle connections for data and for changes.
     idle: [Mutex<Vec<NbdClient>>; 2],
     failure: FirstFailure,
 }
@@ -34,21 +35,34 @@ impl CapturedDisk {
         socket: PathBuf,
         DiskBitmaps { node, size_bytes, .. }: DiskBitmaps,
         changes: Result<String, FullRead>,
+        top_layer: Option<String>,
         failure: FirstFailure,
     ) -> Self {
         let (full_read, idle) = (changes.as_ref().err().copied(), Default::default());
-        Self { role, full_read, size_bytes, socket, node, bitmap: changes.ok(), idle, failure }
+        let dirty = changes
+            .ok()
+            .map(|bitmap| (node.clone().unwrap_or_default(), ExtentKind::Dirty(bitmap)));
+        let changes = dirty.or(top_layer.map(|export| (export, ExtentKind::TopLayer)));
+        Self { role, full_read, size_bytes, socket, node, changes, idle, failure }
     }
 
     fn request<T>(
         &self,
-        bitmap: Option<&str>,
+        changes: Option<&(String, ExtentKind)>,
         request: impl FnOnce(&NbdClient) -> io::Result<T>,
     ) -> io::Result<T> {
         self.failure.check().map_err(io::Error::other)?;
-        let idle = &self.idle[usize::from(bitmap.is_some())];
-        let (reused, export) = (idle.lock().pop(), self.node.as_deref().unwrap_or_default());
-        let client = reused.map_or_else(|| NbdClient::connect(&self.socket, export, bitmap), Ok);
+        let idle = &self.idle[usize::from(changes.is_some())];
+        let connect = || match changes {
+            Some((export, kind)) => NbdClient::connect(&self.socket, export, kind.clone()),
+            None => NbdClient::connect(
+                &self.socket,
+                self.node.as_deref().unwrap_or_default(),
+                ExtentKind::Data,
+            ),
+        };
+        let reused = idle.lock().pop();
+        let client = reused.map_or_else(connect, Ok);
         let result =
             client.and_then(|client| request(&client).inspect(|_| idle.lock().push(client)));
         result.map_err(|error| {
@@ -89,7 +103,7 @@ impl DiskSource for CapturedDisk {
     }
 
     fn changed(&self, range: Range<u64>) -> io::Result<Option<Vec<Range<u64>>>> {
-        let query = |bitmap| self.request(Some(bitmap), |client| client.extents(range));
-        self.bitmap.as_deref().map(query).transpose()
+        let query = |changes| self.request(Some(changes), |client| client.extents(range));
+        self.changes.as_ref().map(query).transpose()
     }
 }

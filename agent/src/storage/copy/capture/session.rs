@@ -28,7 +28,7 @@ const RESERVE: ByteCount = ByteCount::gib(1);
 /// The resources of a capture, released on drop.
 pub(super) struct CaptureSession {
     copier: DiskCopier,
-    claim: DiskClaim,
+    claim: Arc<DiskClaim>,
     pub(super) servers: Vec<QemuNbd>,
     pub(super) scratch: Vec<PathBuf>,
 }
@@ -40,7 +40,7 @@ pub(super) struct SessionWatcher {
 }
 
 impl CaptureSession {
-    pub(super) fn new(copier: DiskCopier, claim: DiskClaim) -> Self {
+    pub(super) fn new(copier: DiskCopier, claim: Arc<DiskClaim>) -> Self {
         Self { copier, claim, servers: Vec::new(), scratch: Vec::new() }
     }
 
@@ -140,7 +140,7 @@ impl DiskCopier {
 }
 
 /// Fails if the file system that holds `file` is nearly full.
-pub(crate) fn check_reserve(file: &Path) -> io::Result<()> {
+pub(super) fn check_reserve(file: &Path) -> io::Result<()> {
     let found = rustix::fs::statvfs(file)?;
     let bytes = |blocks: u64| ByteCount(blocks.saturating_mul(found.f_frsize));
     let reserve = RESERVE.min(bytes(found.f_blocks / 10));

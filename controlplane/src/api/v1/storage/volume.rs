@@ -220,7 +220,7 @@ async fn move_to_pool(ctx: RequestContext, Json(body): Json<MoveVolume>) -> ApiR
     }
     let place = to.as_ref().map_or_else(|| host.to_string(), |pool| format!("pool {pool}"));
     let description = format!("move of volume {} to {place} requested", known.name);
-    let request = VolumeRequest::Move { id, from, to: to.clone() };
+    let request = VolumeRequest::Move { id, from, to: to.clone(), is_cancelled: false };
     let has_moved = |found: Option<&Volume>| found.is_some_and(|volume| volume.pool == to);
     let state = change_volume(&ctx, host.meta.id, description, request, has_moved).await?;
     let is_done = has_moved(state.volume(id).map(|(_, volume)| volume));
