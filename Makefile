@@ -21,7 +21,7 @@ NODE_MODULES := dashboard/node_modules/.package-lock.json
 PLAYWRIGHT := dashboard/node_modules/.bin/playwright test --config dashboard/e2e
 # Directories are listed so that deleting a file causes a rebuild.
 DASHBOARD_SOURCES := $(shell find dashboard/* \( -name node_modules -o -name dist -o -name e2e \
-	-o -name schema.d.ts \) -prune -o -print)
+	-o -name schema.d.ts -o -name bounds.ts \) -prune -o -print)
 LAB := target/debug/novacron-lab
 # Selecting one small test makes Cargo resolve features as it does for tests, so `make test` reuses
 # every library from this build.

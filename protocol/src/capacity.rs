@@ -14,7 +14,6 @@ pub const CAPACITY_ROWS_MAX: usize = 1_000;
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WhatIfAddition {
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub count: u32,
     pub spec: VmSpec,
 }

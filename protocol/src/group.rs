@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
 
-use crate::limits::{GROUP_DELAY_S_MAX, GROUP_SIZE_MAX, HEALTH_COMMAND_WORDS_MAX, TEXT_LEN_MAX};
+use crate::limits::TEXT_LEN_MAX;
 use crate::scheduling::rules::{FailureDomain, SpreadRule};
 use crate::vm::VmSpec;
-use crate::{Labels, Name, SpecError, UtcTime};
+use crate::{Bounded as _, Labels, Name, SpecError, UtcTime};
 
 /// The label that holds the name of an instance's group. Setting it adds no VM to a group.
 pub const GROUP_LABEL: &str = "instance-group";
@@ -201,47 +201,25 @@ impl InstanceGroupSpec {
 
     /// Validates the spec and returns all errors.
     pub fn errors(&self) -> Vec<SpecError> {
-        let error = |field: &str, message| SpecError { field: field.to_owned(), message };
-        let template = self.template.errors().into_iter();
-        let template = template.map(|it| error(&format!("template/{}", it.field), it.message));
-        let ranges =
-            self.ranges().into_iter().filter(|(_, value, min, max)| value < min || value > max);
-        let ranges = ranges.map(|(field, value, min, max)| {
-            error(field, format!("must be {min} to {max}, not {value}"))
+        let template = self.template.errors().into_iter().map(|error| error.within("template"));
+        let conflicts = self.conflicts().map(|(field, text)| SpecError::new(field, text));
+        let target = self.autoscale.and_then(|policy| {
+            let (target, max) = (policy.target, policy.metric.full_scale() * 9 / 10);
+            (target > max).then(|| {
+                SpecError::new(
+                    "autoscale/target",
+                    format!("must be at most {max} for this metric, not {target}"),
+                )
+            })
         });
-        let conflicts = self.conflicts().map(|(field, text)| error(field, text.to_owned()));
-        template.chain(ranges).chain(conflicts).collect()
-    }
-
-    /// Lists each number with its path, minimum and maximum.
-    fn ranges(&self) -> Vec<(&'static str, u32, u32, u32)> {
-        let mut ranges = vec![
-            ("size", self.size, 0, GROUP_SIZE_MAX),
-            ("update/max_surge", self.update.max_surge, 0, GROUP_SIZE_MAX),
-            ("update/max_unavailable", self.update.max_unavailable, 0, GROUP_SIZE_MAX),
-            ("health/ready_after_s", self.health.ready_after_s, 0, GROUP_DELAY_S_MAX),
-            ("health/unhealthy_after_s", self.health.unhealthy_after_s, 1, GROUP_DELAY_S_MAX),
-            ("health/startup_timeout_s", self.health.startup_timeout_s, 1, GROUP_DELAY_S_MAX),
-        ];
-        if let Some(policy) = self.autoscale {
-            ranges.extend([
-                ("autoscale/min", policy.min, 1, GROUP_SIZE_MAX),
-                ("autoscale/max", policy.max, policy.min, GROUP_SIZE_MAX),
-                ("autoscale/target", policy.target, 1, policy.metric.full_scale() * 9 / 10),
-                ("autoscale/warmup_s", policy.warmup_s, 0, GROUP_DELAY_S_MAX),
-                ("autoscale/scale_out_after_s", policy.scale_out_after_s, 0, GROUP_DELAY_S_MAX),
-                ("autoscale/scale_in_after_s", policy.scale_in_after_s, 0, GROUP_DELAY_S_MAX),
-            ]);
-        }
-        ranges
+        template.chain(self.breaches()).chain(conflicts).chain(target).collect()
     }
 
     /// Lists the paths and messages of settings that a group cannot have.
     fn conflicts(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let (vm, command) = (&self.template, &self.health.command);
-        let is_bad_command = command.len() > HEALTH_COMMAND_WORDS_MAX
-            || command.iter().map(String::len).sum::<usize>() > TEXT_LEN_MAX
-            || command.iter().any(|word| word.is_empty() || word.contains(char::is_control));
+        let is_long_command = command.iter().map(String::len).sum::<usize>() > TEXT_LEN_MAX;
+        let is_inverted = self.autoscale.is_some_and(|policy| policy.max < policy.min);
         let has_mac = vm.networks.iter().any(|nic| nic.mac.is_some());
         let has_ip = vm.networks.iter().any(|nic| !nic.addresses.is_empty());
         let has_volume = vm.disks.iter().any(|disk| disk.volume.is_some());
@@ -255,7 +233,8 @@ impl InstanceGroupSpec {
             (has_hostname, "template/cloud_init/hostname", "cannot be shared by all instances"),
             (vm.delete_protection, "template/delete_protection", "must be set per instance"),
             (cannot_update, "update", "needs a max_surge or max_unavailable above 0"),
-            (is_bad_command, "health/command", "must be at most 32 printable words and 1 KiB"),
+            (is_long_command, "health/command", "must total at most 1 KiB"),
+            (is_inverted, "autoscale/max", "must be at least `min`"),
         ];
         all.into_iter().filter_map(|(applies, field, message)| applies.then_some((field, message)))
     }

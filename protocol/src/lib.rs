@@ -5,6 +5,7 @@
 //! every list, name and frame has a bound in [`limits`].
 
 pub mod backup;
+pub mod bounds;
 pub mod capacity;
 pub mod cluster;
 pub mod encoding;
@@ -27,6 +28,7 @@ pub mod vm;
 pub mod wire;
 
 pub use types::address::DialAddress;
+pub use types::bound::Bounded;
 pub use types::digest::Digest;
 pub use types::id::{
     ClusterId, Generation, HostId, ImageId, LogIndex, MemberId, ObjectId, OperationId, RequestId,

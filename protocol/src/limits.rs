@@ -403,3 +403,6 @@ pub const RECOVERY_PLAN_VMS_MAX: usize = 32;
 pub const RECOVERY_CLAIMS_MAX: usize = 8 * RECOVERY_PLAN_VMS_MAX;
 /// Maximum encoded size of the VM specs in a recovery plan, which must fit in one command.
 pub const RECOVERY_PLAN_BYTES_MAX: ByteCount = ByteCount(160 << 10);
+
+/// Maximum number of VMs that one what-if simulation adds.
+pub const WHAT_IF_VMS_MAX: u32 = 1_000;

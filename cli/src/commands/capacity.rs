@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use novacron_api::scheduling::capacity::{WHAT_IF_VMS_MAX, WhatIfReport};
+use novacron_api::scheduling::capacity::WhatIfReport;
 use novacron_api::scheduling::cost::UsageReport;
 use novacron_api::vm::VmView;
 use novacron_client::{JsonResponse, encode};
 use novacron_protocol::capacity::{AdditionImpact, AffectedVm, FailoverCapacity, FailureImpact};
+use novacron_protocol::limits::WHAT_IF_VMS_MAX;
 use serde_json::{Value, json};
 
 use crate::commands::vm::spec_file::{SpecFile, complete_spec};

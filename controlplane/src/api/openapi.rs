@@ -4,7 +4,6 @@
 //! operations.
 
 mod bounds;
-mod conflicts;
 mod errors;
 mod normalize;
 
@@ -52,7 +51,6 @@ pub(crate) fn document(table: &RouteTable) -> String {
     }
     normalize::share_manifest_specs(&mut document["components"]["schemas"]);
     bounds::bound_schemas(&mut document["components"]["schemas"]);
-    conflicts::add(&mut document);
     normalize::schemas(&mut document);
     format!("{document:#}\n")
 }

@@ -6,62 +6,76 @@ import os
 import re
 
 import schemathesis
+from hypothesis import strategies
 
-# Rules that JSON Schema cannot express, as patterns for "POINTER: MESSAGE".
+# The only excuses: rules between fields or objects, as patterns for "POINTER: MESSAGE".
 RULES = {
-    "depends on the state of the cluster": [
-        r"there is no (image|peer|pool|role|secret|user|volume) |is not among the projects of",
-        r"unless the pool is shared|cannot change the location|/key: is required for Ceph",
-        r"cannot be changed|are read-only for hosts",
-        r"the image has no disk|replicate requires a VM with at least one disk",
-        r"/role: role \S+ grants nothing",
+    "names another object, which must exist": [
+        r"there is no (image|metric|peer|pool|project|repository|role|secret|stored|user|volume) ",
+        r"is not among the projects of|has no network |/role: role \S+ grants nothing",
+        r"/source: cannot download|^/spec/token: invalid peer token",
     ],
-    "depends on a pool's backend": [
-        r"/backend/(path|monitors): must|applies only to (Ceph|shared pools)|/key: must be base64",
-        r"/host_labels: must be at most 256 bytes",
+    "depends on the object that is changed, or on its being new": [
+        r"cannot be changed|are read-only for hosts|cannot change the (location|kind of action)",
+        r"a new VM requires an image|an OIDC user is created by logging in|must be at most 42 ",
     ],
-    "parses an IP address or prefix, or depends on a network's type": [
-        r"/(subnets|dns_servers|addresses)(/\S+)?: |/forwards: must be empty|forwards port \d+ twice",
-        r"/link(/\w+)?: |has no network |/projects: there is no project",
+    "depends on the VM's image or pools": [
+        r"the image has no disk|requires a VM with at least one disk|unless the pool is shared",
+        r"without an image|is not supported for adopted VMs|is reserved for the root disk",
     ],
-    "compares two values": [
-        r"/(cpus_max|memory_max): must be \d",
-        r"/topology: must divide",
-        r"must select the VM|\) contradicts |max_watts must be from",
-        r"/below: must not be greater than",
-        r"/ends_at: must be after|/repeat_days: must be longer",
-        r"(start|from): must not be after the |since_ms: cannot be combined with start",
-        r"another (disk|NIC) |is used twice|is reserved for the root disk",
-        r"is listed twice|two names map to the same one|only together with `to_cluster`",
-        r"/to_cluster: cannot be combined with|is not supported on cloud hosts",
+    "depends on the group that a template belongs to": [
+        r"/template/\S+: (is required|must be set per instance|cannot .* all instances)",
+    ],
+    "depends on a sibling field": [
+        r"cannot be (combined with|set together with)|only together with|must be at least `",
+        r"needs (a start_order|UEFI|an i440FX|a PCIe|a multiple of|a managed|a bridge|the protocol)",
+        r"needs (a max_surge|`above`|`loss_percent`|both user and|either url)|must divide",
+        r"on cloud hosts|a NIC can have only one of|/ha: `\w+` (does not use|requires)",
+        r"must be virtio-scsi for UEFI|must be q35 for more|must select the VM|for this metric",
+        r"max_watts must be at least|must not be (greater than|below the first|after the)",
+        r"/ends_at: must be after|/repeat_days: must be longer|when (the )?`\w+` (field )?is set",
+        r"a service account cannot have|for the action |a reboot takes no|or ask for a reboot",
+        r"applies only to (Ceph|shared pools)|is required for (Ceph|S3)|/path: must be an absolute path$",
+        r"/forwards: must be empty|must not be empty with NAT|/subnets/\d+/\S+: must be (in|an address of) ",
+        r"/target: (the URL must|a mail password|cannot use the mail)|/slot: must be 0 to [36],",
+    ],
+    "compares the entries of a list, or limits their total": [
+        r" twice|another (disk|NIC) |\) contradicts |two names map to the same one|at most one ",
+        r"must total |in all$|the bus is full|must be rising|/host_labels: must be at most 256 bytes",
     ],
     "relates a query parameter to another, a header or the body": [
-        r"If-Match: cannot be combined with lost=true",
-        r"a cluster-wide binding must be in project",
-        r"all_projects: a peer can be asked about only one project",
+        r"a cluster-wide binding must be in project|a peer can be asked about only one project",
     ],
-    "limits a total, or UTF-8 bytes instead of characters": [
-        r"must total at most|at most \d+ labels|the bus is full",
-        r"must be (1 to|at most) \d+ bytes",
-    ],
-    "parses a URL or a mail address": [
-        r"/source: (must be a catalogue name|cannot download)",
-        r"/target: (the URL must|a mail password|cannot use the mail|.* is not a mail address)",
-    ],
-    "parses a cron expression or time zone, or depends on a schedule's action": [
-        r"^(/spec)?/(cron|time_zone): |/name: must be at most 42 ",
-        r"/selector: .* for the action|/action/(kind|repository|to|url|secret|expect): ",
-    ],
-    "catches a mistake in a metric query": [
-        r"/metric: there is no metric ",
-        r"quotes and regular expressions are not supported",
-    ],
-    "has a pattern that schemathesis drops": [r"^\?match: expected label=value"],
-    "decodes a peer token": [r"^/spec/token: "],
-    "parses a size with a unit": [r"^\?(memory|disk): .* is not a size"],
-    "parses a nested query string": [r"^\?query: "],
-    "tells 2 from 2.0": [r"invalid type: floating point `\d+\.0`"],
 }
+# Samples of the formats that the schemas name. Every URL is on the loopback interface.
+FORMATS = {
+    "absolute-path": ["/var/empty/backups", "/var/empty/a b/"],
+    "age-recipient": ["age1yvk32z5pn2z5jn5jq6leycfs50l3rdxjfaeaxrmmlctamzfgt9fqjj7683"],
+    "byte-size": ["512MiB", "1.5GiB", "2TB"],
+    "cidr": ["10.0.0.0/8", "192.0.2.1/32", "fd00::/64"],
+    "command-word": ["true", "--flag", "two words"],
+    "cron": ["@daily", "*/5 * * * *", "0 3 1-7 jan mon"],
+    "daily-window": ["22:00-06:00", "00:00-23:59"],
+    "host-port": ["127.0.0.1", "localhost:3300", "[::1]:6789"],
+    "http-url": ["http://127.0.0.1:1/hook", "https://localhost:1"],
+    "image-source": ["http://127.0.0.1:1/disk.qcow2"],
+    "ip-address": ["10.1.0.7", "fd01::7"],
+    "ip-range": ["10.1.0.10-10.1.0.20", "10.1.0.5"],
+    "label-matchers": ["host=h1", "vm!=a|b,site="],
+    "mailbox": ["ops@example.com", "Operations <ops@example.com>"],
+    "metric-query": ["metric=novacron_host_cpus", "metric=novacron_vm_cpus&aggregate=sum"],
+    "minisign-signature": [
+        f"untrusted comment: \nRUQ{'A' * 96}=\n"
+        f"trusted comment: package=novacron-agent version=1.1.0 arch=amd64 upgrades-from=1.0.0\n{'A' * 86}==\n"
+    ],
+    "pem-certificates": [os.environ["NOVACRON_CA"]],
+    "s3-url": ["http://127.0.0.1:1/bucket", "https://localhost:1/bucket/prefix"],
+    "subnet": ["10.1.0.0/24", "fd01::/64"],
+    "time-zone": ["UTC", "Europe/Berlin"],
+    "uri": ["http://127.0.0.1:1/", "smtp://127.0.0.1:1"],
+}
+for name, samples in FORMATS.items():
+    schemathesis.openapi.format(name, strategies.sampled_from(samples))
 # Problem codes for values that must come from an earlier request, or match the content.
 CODES = {"invalid-page-token", "idempotency-key-reused", "invalid-blob"}
 EXPECTED = re.compile("|".join(pattern for group in RULES.values() for pattern in group))
@@ -73,12 +87,6 @@ EXISTING = {"vm": "web", "host": "h1", "image": "base"} | dict.fromkeys(
 REQUESTS = itertools.count()
 
 
-def truncate(text):
-    """Converts a JSON float to an integer, unless it needs more than 64 bits."""
-    number = float(text)
-    return int(number) if abs(number) < 2**64 else number
-
-
 @schemathesis.hook
 def before_call(ctx, case, kwargs):
     """Points three of four requests at existing objects, so that a 404 does not hide a refusal."""
@@ -88,9 +96,7 @@ def before_call(ctx, case, kwargs):
         case.query.pop(name, None)
     for name in ("If-Match", "Idempotency-Key"):
         case.headers.pop(name, None)
-    body = {}
-    if isinstance(case.body, dict):
-        body = case.body = json.loads(json.dumps(case.body), parse_float=truncate)
+    body = case.body if isinstance(case.body, dict) else {}
     for name in EXISTING.keys() & case.path_parameters.keys():
         case.path_parameters[name] = EXISTING[name]
         if "name" in body and not case.path.endswith("/clone"):

@@ -106,7 +106,6 @@ pub enum RestoreDestination {
     InPlace {
         /// The disks to replace. The default is all disks, the UEFI variables and the TPM state.
         #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(max_items = 17))]
         disks: Vec<Name>,
     },
     /// Creates a VM with the spec in the backup.

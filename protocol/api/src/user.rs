@@ -40,7 +40,6 @@ pub struct UserSpec {
     pub kind: UserKind,
     /// Groups whose bindings apply to the user.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(max_items = 32))]
     pub groups: Vec<Name>,
     /// Whether all of the user's credentials are refused.
     #[serde(default)]

@@ -14,22 +14,18 @@ use crate::{Name, ObjectId};
 pub enum RepositoryLocation {
     Directory {
         /// An absolute path that leads to the same directory on every machine that uses it.
-        #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
         path: String,
     },
     S3 {
         /// `https://HOST[:PORT]/BUCKET[/PREFIX]`, or the same with `http`.
-        #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
         url: String,
         /// The default is `us-east-1`.
         #[cfg_attr(feature = "openapi", schema(value_type = Option<Name>))]
         region: Option<String>,
         /// PEM certificates to trust instead of the system's CAs.
-        #[cfg_attr(feature = "openapi", schema(max_length = 8192))]
         ca: Option<String>,
         /// Days for which Object Lock protects each backup; 0 for no lock.
         #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(maximum = 3660))]
         lock_days: u32,
         /// The server's site. Traffic from its hosts does not count towards its bandwidth cap.
         site: Option<Name>,
@@ -81,7 +77,6 @@ pub struct RepositorySettings {
     pub default: bool,
     /// The projects that may write backups to the repository; all if empty.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
     pub projects: Vec<Name>,
     #[serde(default)]
     pub retention: RetentionPolicy,
@@ -89,7 +84,6 @@ pub struct RepositorySettings {
     pub host: Option<Name>,
     /// The age public key (`age1...`) that encrypts control-plane backups. They need a key of their
     /// own, because hosts know the repository's key.
-    #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
     pub control_plane_key: Option<String>,
     /// Write-only. An update keeps the values that it omits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,9 +117,7 @@ pub struct RepositorySecrets {
     /// 64 hexadecimal digits. Give it to add an existing repository; omit it to create a new one.
     #[cfg_attr(feature = "openapi", schema(pattern = "^[0-9a-f]{64}$"))]
     pub key: Option<String>,
-    #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
     pub access_key_id: Option<String>,
-    #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
     pub secret_access_key: Option<String>,
 }
 

@@ -3,7 +3,6 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{BOOT_TEST_TEXT_LEN_MAX, BOOT_TEST_TIMEOUT_MAX};
 use crate::{Millis, Name, ObjectId, OperationId, UtcTime};
 
 /// A request to a VM's host to fill the VM's disks from a backup.
@@ -55,29 +54,15 @@ pub struct ObservedRestore {
 pub struct BootTest {
     /// Text that the guest must print on its serial console. By default, the test waits for a login
     /// prompt or a response from the guest agent.
-    #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 128))]
     pub expect: Option<String>,
     /// Time that the guest gets to boot. The default is 5 minutes.
     #[serde(rename = "timeout_ms")]
-    #[cfg_attr(feature = "openapi", schema(value_type = u64, minimum = 1000, maximum = 3600000))]
     pub timeout: Millis,
 }
 
 impl Default for BootTest {
     fn default() -> Self {
         Self { expect: None, timeout: Millis(300_000) }
-    }
-}
-
-impl BootTest {
-    /// Returns the name and error message of the first invalid field.
-    pub fn error(&self) -> Option<(&'static str, String)> {
-        let lengths = 1..=BOOT_TEST_TEXT_LEN_MAX;
-        if self.expect.as_ref().is_some_and(|text| !lengths.contains(&text.chars().count())) {
-            return Some(("expect", format!("must have 1 to {BOOT_TEST_TEXT_LEN_MAX} characters")));
-        }
-        (!(Millis(1_000)..=BOOT_TEST_TIMEOUT_MAX).contains(&self.timeout))
-            .then(|| ("timeout_ms", format!("must be between 1s and {BOOT_TEST_TIMEOUT_MAX}")))
     }
 }
 

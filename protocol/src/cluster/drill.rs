@@ -4,8 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{DRILL_DELAY_MAX, DRILL_DURATION_MAX};
-use crate::{Millis, Name};
+use crate::{Bounded as _, Millis, Name};
 
 /// The failure that a drill causes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +22,6 @@ pub enum DrillFault {
         host: Name,
         /// Percentage of the packets that are lost in each direction.
         #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(maximum = 99))]
         loss_percent: u8,
         /// Time added to each round trip, up to 5 seconds.
         #[serde(default)]
@@ -83,25 +81,16 @@ impl StartDrill {
     ///
     /// # Errors
     /// The JSON pointer of the first invalid field, and a message.
-    pub fn check(&self) -> Result<(), (&'static str, String)> {
-        let times = [("/duration_ms", self.duration_ms), ("/recovery_ms", self.recovery_ms)];
-        for (pointer, time) in times {
-            if !(Millis(1_000)..=DRILL_DURATION_MAX).contains(&time) {
-                return Err((pointer, format!("must be from 1s to {DRILL_DURATION_MAX}")));
-            }
-        }
-        match self.fault {
-            DrillFault::DegradeLink { loss_percent: 100.., .. } => {
-                Err(("/fault/loss_percent", "must be at most 99".to_owned()))
-            }
-            DrillFault::DegradeLink { delay_ms, .. } if delay_ms > DRILL_DELAY_MAX => {
-                Err(("/fault/delay_ms", format!("must be at most {}", DRILL_DELAY_MAX.0)))
-            }
-            DrillFault::DegradeLink { loss_percent: 0, delay_ms: Millis(0), .. } => {
-                Err(("/fault", "needs `loss_percent` or `delay_ms`".to_owned()))
-            }
-            _ => Ok(()),
-        }
+    pub fn check(&self) -> Result<(), (String, String)> {
+        let is_harmless = matches!(
+            self.fault,
+            DrillFault::DegradeLink { loss_percent: 0, delay_ms: Millis(0), .. }
+        );
+        let harmless = is_harmless
+            .then(|| ("fault".to_owned(), "needs `loss_percent` or `delay_ms`".to_owned()));
+        self.first_breach()
+            .or(harmless)
+            .map_or(Ok(()), |(field, message)| Err((format!("/{field}"), message)))
     }
 }
 

@@ -14,7 +14,6 @@ pub const PACKAGE_IMAGE_PREFIX: &str = "upgrade-package-";
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradeRequest {
     /// The packages of one version. Members or hosts without a package are left out.
-    #[cfg_attr(feature = "openapi", schema(max_items = 4))]
     pub packages: Vec<UpgradePackage>,
     /// Drain and reboot the hosts one at a time, instead of installing packages.
     pub reboot: bool,
@@ -59,7 +58,6 @@ pub struct UpgradePackage {
     #[serde(default)]
     pub image: Option<ImageId>,
     /// The content of the package's `.minisig` file.
-    #[cfg_attr(feature = "openapi", schema(max_length = 1024))]
     pub signature: String,
 }
 

@@ -6,10 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::MAPPINGS_MAX;
 use crate::types::repr::serde_as_text;
 use crate::vm::{Nic, VmSpec};
-use crate::{LocalName, Name};
+use crate::{Bounded as _, LocalName, Name};
 
 /// The name under which a NIC that names no network is mapped.
 const DEFAULT_NETWORK: &str = "default";
@@ -57,8 +56,7 @@ impl VmMappings {
 
     /// Returns an error message if there are too many entries.
     pub fn error(&self) -> Option<String> {
-        (self.networks.len().max(self.pools.len()) > MAPPINGS_MAX)
-            .then(|| format!("must map at most {MAPPINGS_MAX} networks and {MAPPINGS_MAX} pools"))
+        self.first_breach().map(|(field, message)| format!("{field} {message}"))
     }
 
     /// Describes the first entry that has no effect on `spec`, which suggests a typing error.

@@ -18,7 +18,7 @@ use strum::{Display, VariantArray};
 use super::mapping::VmMappings;
 use crate::limits::{RECOVERY_CLAIMS_MAX, RECOVERY_PLAN_VMS_MAX, START_DELAY_S_MAX, TEXT_LEN_MAX};
 use crate::vm::{PlatformPin, VmSpec};
-use crate::{ClusterId, HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
+use crate::{Bounded as _, ClusterId, HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
 
 /// The VMs that fail over together, and how they are adapted to the peer cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,9 +49,8 @@ pub struct RecoveryStep {
 impl RecoveryPlanSpec {
     /// Returns the path and the problem of the first invalid field.
     pub fn error(&self) -> Option<(String, String)> {
-        if self.vms.len() > RECOVERY_PLAN_VMS_MAX {
-            let message = format!("a recovery plan can have at most {RECOVERY_PLAN_VMS_MAX} VMs");
-            return Some(("vms".to_owned(), message));
+        if let Some(breach) = self.first_breach() {
+            return Some(breach);
         }
         for (at, step) in self.vms.iter().enumerate() {
             if self.vms[..at].iter().any(|other| other.name == step.name) {
@@ -60,15 +59,10 @@ impl RecoveryPlanSpec {
                     format!("VM {} is listed twice", step.name),
                 ));
             }
-            if step.delay_s > START_DELAY_S_MAX {
-                let message = format!("a delay must be at most {START_DELAY_S_MAX} seconds");
-                return Some((format!("vms/{at}/delay_s"), message));
-            }
         }
         let is_reversible = self.mappings.inverted().inverted() == self.mappings;
-        let ambiguous = || "two names map to the same one, so a failback would be ambiguous".into();
-        let error = self.mappings.error().or_else(|| (!is_reversible).then(ambiguous));
-        error.map(|message| ("mappings".to_owned(), message))
+        let ambiguous = "two names map to the same one, so a failback would be ambiguous";
+        (!is_reversible).then(|| ("mappings".to_owned(), ambiguous.to_owned()))
     }
 }
 

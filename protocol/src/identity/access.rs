@@ -149,9 +149,7 @@ impl AccessKind {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PermissionRule {
-    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
     pub verbs: Vec<Verb>,
-    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 64))]
     pub kinds: Vec<AccessKind>,
 }
 

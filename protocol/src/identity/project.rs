@@ -18,15 +18,10 @@ pub fn unless_default(project: &Name) -> Option<Name> {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectSpec {
     /// Free-form note: at most 1,024 characters, without control characters.
-    #[cfg_attr(
-        feature = "openapi",
-        schema(max_length = 1024, pattern = r"^[^\x00-\x1f\x7f-\x9f]*$")
-    )]
     pub description: String,
     pub quota: Quota,
     /// API requests per second that each member accepts for this project; `null` for the member's
     /// configured limit.
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1_000_000))]
     pub requests_per_second: Option<u32>,
 }
 
@@ -35,9 +30,7 @@ pub struct ProjectSpec {
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Quota {
-    #[cfg_attr(feature = "openapi", schema(maximum = 1_000_000_000))]
     pub vms: Option<u32>,
-    #[cfg_attr(feature = "openapi", schema(maximum = 1_000_000_000))]
     pub vcpus: Option<u32>,
     pub memory: Option<ByteCount>,
     pub disk: Option<ByteCount>,

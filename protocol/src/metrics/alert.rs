@@ -185,13 +185,7 @@ pub enum ReceiverTarget {
     /// A Prometheus Alertmanager, given by its base URL.
     Alertmanager { url: String },
     /// A mail server, given by an `smtp` or `smtps` URL.
-    Smtp {
-        url: String,
-        user: Option<String>,
-        from: String,
-        #[cfg_attr(feature = "openapi", schema(min_items = 1))]
-        to: Vec<String>,
-    },
+    Smtp { url: String, user: Option<String>, from: String, to: Vec<String> },
 }
 
 /// The settings of a destination for alerts.

@@ -8,7 +8,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
 
-use crate::UtcTime;
+use crate::{Bounded as _, UtcTime};
 
 /// Maximum characters in a query's metric name, label names and label values.
 pub const QUERY_TEXT_LEN_MAX: usize = 128;
@@ -92,15 +92,9 @@ impl LabelMatcher {
             "matchers",
             "quotes and regular expressions are not supported; write label=value or label=a|b",
         )?;
-        ensure(
-            (1..=MATCHER_VALUES_MAX).contains(&self.values.len())
-                && self.values.iter().all(|value| value.chars().count() <= QUERY_TEXT_LEN_MAX),
-            "matchers",
-            format_args!(
-                "a matcher must have 1 to {MATCHER_VALUES_MAX} values of at most \
-                 {QUERY_TEXT_LEN_MAX} characters"
-            ),
-        )
+        let breach =
+            self.first_breach().map(|(field, message)| format!("a matcher's {field} {message}"));
+        breach.map_or(Ok(()), |message| ensure(false, "matchers", message))
     }
 }
 
@@ -205,6 +199,7 @@ pub struct SeriesQuery {
     pub window_ms: Option<u64>,
     /// From 0 to 100, for the `percentile` function and aggregation. Defaults to 95.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 0, maximum = 100))]
     pub percentile: Option<f64>,
     /// Defaults to `sum` with `group_by`, and to no aggregation without.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -232,17 +227,10 @@ impl SeriesQuery {
     /// Names the first invalid field.
     pub fn check(&self) -> Result<(), InvalidQuery> {
         check_name("metric", &self.metric)?;
-        for (field, len) in [("matchers", self.matchers.len()), ("group_by", self.group_by.len())] {
-            ensure(
-                len <= QUERY_LABELS_MAX,
-                field,
-                format_args!("must have at most {QUERY_LABELS_MAX} items"),
-            )?;
-        }
+        self.first_breach()
+            .map_or(Ok(()), |(field, message)| Err(InvalidQuery { field, message }))?;
         self.matchers.iter().try_for_each(LabelMatcher::check)?;
         self.group_by.iter().try_for_each(|label| check_name("group_by", label))?;
-        check_number("window_ms", self.window_ms, QUERY_DURATION_MS_MAX)?;
-        check_number("top", self.top.map(u64::from), u64::from(QUERY_TOP_MAX))?;
         let is_valid = self.percentile.is_none_or(|it| (0.0..=100.0).contains(&it));
         ensure(is_valid, "percentile", "must be a number from 0 to 100")
     }

@@ -24,7 +24,7 @@ pub enum IpParseError {
 #[cfg_attr(
     feature = "openapi",
     derive(utoipa::ToSchema),
-    schema(value_type = String, example = "10.0.0.0/24")
+    schema(value_type = String, format = "cidr", example = "10.0.0.0/24")
 )]
 pub struct Cidr(IpNet);
 

@@ -11,7 +11,9 @@ use crate::{Digest, VmId};
 #[cfg_attr(
     feature = "openapi",
     derive(utoipa::ToSchema),
-    schema(value_type = String, example = "52:54:00:12:34:56")
+    schema(value_type = String,
+        pattern = "^([0-9a-eA-E][02468aceACE]|[fF][02468acAC])(:[0-9a-fA-F]{2}){5}$",
+        example = "52:54:00:12:34:56")
 )]
 pub struct MacAddress([u8; 6]);
 

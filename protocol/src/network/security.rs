@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::Cidr;
 use crate::encoding::tagged;
-use crate::limits::SECURITY_RULES_MAX;
-use crate::{Labels, Name, ObjectId, VmId};
+use crate::{Bounded as _, Labels, Name, ObjectId, VmId};
 
 /// The connections that a set of VMs may accept and open. Replies are always allowed, and a VM in
 /// several groups gets the rules of all of them.
@@ -22,23 +21,20 @@ pub struct SecurityGroupSpec {
     pub selector: Labels,
     /// The allowed incoming connections.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
     pub ingress: Vec<SecurityRule>,
     /// The allowed outgoing connections. They are unrestricted unless a group of the VM sets this.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
     pub egress: Option<Vec<SecurityRule>>,
 }
 
 impl SecurityGroupSpec {
     /// Returns the path and error message of the first invalid field.
     pub fn error(&self) -> Option<(String, String)> {
+        if let Some(breach) = self.first_breach() {
+            return Some(breach);
+        }
         let egress = self.egress.as_deref().unwrap_or_default();
         [("ingress", &*self.ingress), ("egress", egress)].into_iter().find_map(|(list, rules)| {
-            if rules.len() > SECURITY_RULES_MAX {
-                let message = format!("must have at most {SECURITY_RULES_MAX} rules");
-                return Some((list.to_owned(), message));
-            }
             rules.iter().enumerate().find_map(|(at, rule)| {
                 rule.error().map(|(field, message)| (format!("{list}/{at}/{field}"), message))
             })
@@ -83,11 +79,9 @@ pub struct SecurityRule {
     pub protocol: RuleProtocol,
     /// The TCP or UDP destination port. Defaults to all ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 65535))]
     pub port: Option<u16>,
     /// The last port of a range that starts at `port`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 65535))]
     pub end_port: Option<u16>,
     /// Matches the peers in this IPv4 or IPv6 prefix, such as `192.0.2.0/24`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

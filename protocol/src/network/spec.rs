@@ -7,11 +7,7 @@ use strum::Display;
 
 use super::address::{AddressRange, Cidr, offset};
 use super::hostname::GuestHostname;
-use crate::limits::{
-    DNS_SERVERS_MAX, INTERFACE_NAME_LEN_MAX, MTU_MAX, MTU_MIN, NAME_LEN_MAX, NETWORK_LIST_MAX,
-    VLAN_MAX,
-};
-use crate::{Labels, LocalName, Name, SpecError};
+use crate::{Bounded as _, Labels, LocalName, Name, SpecError};
 
 /// The unspecified, loopback, link-local and multicast prefixes (RFC 6890).
 const SPECIAL_PREFIXES: [&str; 7] =
@@ -230,15 +226,7 @@ impl NetworkSpec {
     /// # Errors
     /// The first invalid field.
     pub fn check(&self) -> Result<(), SpecError> {
-        self.check_link()?;
-        check_len("subnets", self.subnets.len(), 2)?;
-        check_len("dns_servers", self.dns_servers.len(), DNS_SERVERS_MAX)?;
-        check_len("projects", self.projects.len(), NETWORK_LIST_MAX)?;
-        check_len("forwards", self.forwards.len(), NETWORK_LIST_MAX)?;
-        check_range("mtu", self.effective_mtu(), MTU_MIN, MTU_MAX)?;
-        if self.effective_domain().as_str().len() > NAME_LEN_MAX {
-            return invalid("domain", format!("must have at most {NAME_LEN_MAX} characters"));
-        }
+        self.breaches().into_iter().next().map_or(Ok(()), Err)?;
         match self.subnets.as_slice() {
             [] if self.link.has_nat() => return invalid("subnets", "must not be empty with NAT"),
             [one, other] if one.cidr.is_ipv4() == other.cidr.is_ipv4() => {
@@ -247,27 +235,9 @@ impl NetworkSpec {
             _ => {}
         }
         for (at, subnet) in self.subnets.iter().enumerate() {
-            self.check_subnet(subnet).map_err(|error| SpecError {
-                field: format!("subnets/{at}/{}", error.field),
-                ..error
-            })?;
+            self.check_subnet(subnet).map_err(|error| error.within(at).within("subnets"))?;
         }
         self.check_forwards()
-    }
-
-    fn check_link(&self) -> Result<(), SpecError> {
-        let check_interface = |field, name: &LocalName| match name.as_str().len() {
-            0..=INTERFACE_NAME_LEN_MAX => Ok(()),
-            _ => invalid(field, format!("must have at most {INTERFACE_NAME_LEN_MAX} characters")),
-        };
-        match &self.link {
-            NetworkLink::Bridge { bridge } => check_interface("link/bridge", bridge),
-            NetworkLink::Vlan { uplink, vlan } => {
-                check_interface("link/uplink", uplink)?;
-                check_range("link/vlan", *vlan, 1, VLAN_MAX)
-            }
-            NetworkLink::Nat | NetworkLink::Vxlan { .. } => Ok(()),
-        }
     }
 
     fn check_subnet(&self, subnet: &Subnet) -> Result<(), SpecError> {
@@ -283,8 +253,6 @@ impl NetworkSpec {
         if subnet.gateway.is_some_and(|gateway| !cidr.usable().contains(gateway)) {
             return invalid("gateway", format!("must be in {}", cidr.usable()));
         }
-        check_len("excluded", subnet.excluded.len(), NETWORK_LIST_MAX)?;
-        check_len("reservations", subnet.reservations.len(), NETWORK_LIST_MAX)?;
         if subnet.excluded.iter().any(|it| !cidr.contains(it.first) || !cidr.contains(it.last)) {
             return invalid("excluded", format!("must be in {cidr}"));
         }
@@ -307,8 +275,6 @@ impl NetworkSpec {
         }
         for (at, forward) in self.forwards.iter().enumerate() {
             let field = format!("forwards/{at}/host_port");
-            check_range(&field, forward.host_port, 1, u16::MAX)?;
-            check_range(&format!("forwards/{at}/port"), forward.port, 1, u16::MAX)?;
             if self.forwards[..at].iter().any(|other| other.conflicts_with(forward)) {
                 return invalid(&field, format!("forwards port {} twice", forward.host_port));
             }
@@ -326,16 +292,4 @@ impl PortForward {
 
 fn invalid(field: &str, message: impl Into<String>) -> Result<(), SpecError> {
     Err(SpecError { field: field.to_owned(), message: message.into() })
-}
-
-fn check_len(field: &str, len: usize, max: usize) -> Result<(), SpecError> {
-    if len <= max { Ok(()) } else { invalid(field, format!("must have at most {max} entries")) }
-}
-
-fn check_range<T: Into<u32>>(field: &str, value: T, min: T, max: T) -> Result<(), SpecError> {
-    let [value, min, max]: [u32; 3] = [value, min, max].map(Into::into);
-    match (min..=max).contains(&value) {
-        true => Ok(()),
-        false => invalid(field, format!("must be {min} to {max}, not {value}")),
-    }
 }

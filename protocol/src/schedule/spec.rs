@@ -4,13 +4,9 @@ use serde::{Deserialize, Serialize};
 use strum::Display;
 
 use super::cron::{CronError, CronTimes};
-use crate::backup::restore::BootTest;
 use crate::identity::access::{AccessKind, Verb};
-use crate::limits::{
-    SCHEDULE_DELAY_S_MAX, SCHEDULE_RETRIES_MAX, SCHEDULE_SNAPSHOTS_MAX, SCHEDULE_TIMEOUT_S_MAX,
-    TEXT_LEN_MAX,
-};
-use crate::{Labels, Millis, Name, SpecError};
+use crate::limits::TEXT_LEN_MAX;
+use crate::{Bounded as _, Labels, Millis, Name, SpecError};
 
 /// An action, its times and its policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,10 +61,7 @@ pub enum ScheduleAction {
     /// Backs up each VM.
     Backup { repository: Option<Name> },
     /// Takes a snapshot of each VM, and deletes all but this schedule's newest `keep`.
-    Snapshot {
-        #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 100))]
-        keep: u32,
-    },
+    Snapshot { keep: u32 },
     /// Starts each stopped VM.
     Start,
     /// Shuts each VM down.
@@ -76,10 +69,7 @@ pub enum ScheduleAction {
     /// Shuts each running VM down and starts it again.
     Restart,
     /// Runs a program with arguments in each running guest, through `qemu-ga`.
-    Command {
-        #[cfg_attr(feature = "openapi", schema(min_items = 1))]
-        command: Vec<String>,
-    },
+    Command { command: Vec<String> },
     /// Boots each VM's latest backup without a network. `expect` is text on the serial console.
     BootTest { expect: Option<String> },
     /// Posts JSON to `url`. `secret` names the project's secret that signs the request.
@@ -215,9 +205,9 @@ impl ScheduleSettings {
 
     /// Lists the invalid settings. The result depends on the time zone database.
     pub fn errors(&self) -> Vec<SpecError> {
-        let mut errors = Vec::new();
+        let mut errors = self.breaches();
         let mut push = |field: &str, message: String| {
-            errors.push(SpecError { field: field.to_owned(), message });
+            errors.push(SpecError::new(field, message));
         };
         if let Err(error) = self.times() {
             push(error.setting(), error.to_string());
@@ -228,30 +218,11 @@ impl ScheduleSettings {
             let rule = if on_vms { "is required" } else { "cannot be set" };
             push("selector", format!("{rule} for the action {action}"));
         }
-        let keep = if let ScheduleAction::Snapshot { keep } = action { *keep } else { 1 };
-        for (field, value, min, max) in [
-            ("action/keep", keep, 1, SCHEDULE_SNAPSHOTS_MAX),
-            ("timeout_s", self.timeout_s.unwrap_or(1), 1, SCHEDULE_TIMEOUT_S_MAX),
-            ("retries", self.retries, 0, SCHEDULE_RETRIES_MAX),
-            ("retry_delay_s", self.retry_delay_s, 1, SCHEDULE_DELAY_S_MAX),
-            ("jitter_s", self.jitter_s, 0, SCHEDULE_DELAY_S_MAX),
-        ] {
-            if !(min..=max).contains(&value) {
-                push(field, format!("must be between {min} and {max}"));
+        if let ScheduleAction::Command { command } = action {
+            let text = command.join(" ");
+            if text.trim().is_empty() || text.len() > TEXT_LEN_MAX || text.contains('\0') {
+                push("action/command", format!("must total 1 to {TEXT_LEN_MAX} bytes of text"));
             }
-        }
-        if let ScheduleAction::BootTest { expect } = action.clone()
-            && let Some((_, message)) = (BootTest { expect, ..BootTest::default() }).error()
-        {
-            push("action/expect", message);
-        }
-        let (field, text) = match action {
-            ScheduleAction::Command { command } => ("action/command", command.join(" ")),
-            ScheduleAction::Webhook { url, .. } => ("action/url", url.clone()),
-            _ => return errors,
-        };
-        if text.trim().is_empty() || text.len() > TEXT_LEN_MAX || text.contains('\0') {
-            push(field, format!("must be 1 to {TEXT_LEN_MAX} bytes of text"));
         }
         errors
     }

@@ -100,16 +100,12 @@ impl Prices {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PowerModel {
     /// Draw with idle CPUs.
-    #[cfg_attr(feature = "openapi", schema(maximum = 100_000))]
     pub idle_watts: u32,
     /// Draw with all CPUs busy. At least `idle_watts`.
-    #[cfg_attr(feature = "openapi", schema(maximum = 100_000))]
     pub max_watts: u32,
 }
 
 impl PowerModel {
-    const WATTS_MAX: u32 = 100_000;
-
     /// Estimates the draw in watts at a CPU utilisation from 0 to 1000.
     ///
     /// Uses the linear model of Fan et al., "Power Provisioning for a Warehouse-sized Computer"
@@ -121,8 +117,8 @@ impl PowerModel {
 
     /// Returns a validation message if the model is invalid.
     pub fn error(&self) -> Option<String> {
-        let is_valid = (self.idle_watts..=Self::WATTS_MAX).contains(&self.max_watts);
-        (!is_valid).then(|| format!("max_watts must be from idle_watts to {}", Self::WATTS_MAX))
+        (self.max_watts < self.idle_watts)
+            .then(|| "max_watts must be at least idle_watts".to_owned())
     }
 }
 

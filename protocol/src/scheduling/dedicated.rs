@@ -11,7 +11,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::address::{CpuSet, HostAddressError, HostPciAddress};
-use crate::limits::{DEVICES_PER_VM_MAX, NUMA_NODES_PER_VM_MAX, PCI_FUNCTIONS_MAX};
+use crate::limits::{DEVICES_PER_VM_MAX, PCI_FUNCTIONS_MAX};
 use crate::{ByteCount, Name, VcpuCount};
 
 /// Host resources for the exclusive use of a VM.
@@ -85,9 +85,6 @@ impl DedicatedResources {
                 "devices",
                 format!("must be at least 1 per pool and at most {limit} in all"),
             ));
-        }
-        if self.numa_nodes.is_some_and(|count| !(1..=NUMA_NODES_PER_VM_MAX).contains(&count)) {
-            return Some(("numa_nodes", format!("must be 1 to {NUMA_NODES_PER_VM_MAX}")));
         }
         let nodes = self.node_count().max(1);
         if !cpus.0.is_multiple_of(nodes) {

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::WEIGHT_MAX;
-
 /// Name of the policy of VMs that name none.
 pub const DEFAULT_POLICY: &str = "default";
 
@@ -29,19 +27,14 @@ pub enum Strategy {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScoreWeights {
     /// How well the VM fits the host's free capacity, according to the strategy.
-    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
     pub fit: u8,
     /// The host's forecast load.
-    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
     pub load: u8,
     /// Separation of VMs whose names differ only in a trailing number.
-    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
     pub siblings: u8,
     /// Soft placement rules.
-    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
     pub rules: u8,
     /// Whether the host already has the VM's image.
-    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
     pub image: u8,
 }
 
@@ -81,11 +74,5 @@ impl SchedulingPolicySpec {
             DEFAULT_POLICY => Some(Self::default()),
             _ => Some(Self { strategy: name.parse().ok()?, ..Self::default() }),
         }
-    }
-
-    /// Returns the first invalid field and the reason.
-    pub fn error(&self) -> Option<(String, String)> {
-        let (name, weight) = self.weights.named().into_iter().find(|(_, it)| *it > WEIGHT_MAX)?;
-        Some((format!("weights/{name}"), format!("must be 0 to {WEIGHT_MAX}, not {weight}")))
     }
 }

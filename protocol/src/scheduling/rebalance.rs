@@ -49,7 +49,7 @@ pub enum RebalanceGoal {
 #[cfg_attr(
     feature = "openapi",
     derive(utoipa::ToSchema),
-    schema(value_type = String, example = "22:00-06:00")
+    schema(value_type = String, format = "daily-window", example = "22:00-06:00")
 )]
 pub struct DailyWindow([u64; 2]);
 
@@ -151,26 +151,6 @@ impl Default for RebalancerSettings {
 }
 
 impl RebalancerSettings {
-    /// Returns the name of the first invalid field, and what is wrong with it.
-    pub fn error(&self) -> Option<(&'static str, String)> {
-        let day_ms = DAY_MINUTES * MINUTE_MS;
-        let bounds = [
-            ("cpu_percent", u64::from(self.cpu_percent), 1, 100, ""),
-            ("memory_percent", self.memory_percent.into(), 1, 100, ""),
-            ("parallel", self.parallel.into(), 1, 16, ""),
-            ("moves_per_hour", self.moves_per_hour.into(), 1, 1_000, ""),
-            ("bytes_per_hour", self.bytes_per_hour.0, 1, 1 << 50, " bytes"),
-            ("duration_max", self.duration_max.0, 1_000, day_ms, " ms"),
-            ("cooldown", self.cooldown.0, 1_000, 30 * day_ms, " ms"),
-            ("windows", self.windows.len() as u64, 0, 8, " periods"),
-            ("bandwidth", self.bandwidth.0, 1_000, Bitrate::gbit(10_000).0, " bit/s"),
-        ];
-        bounds.into_iter().find_map(|(field, value, min, max, unit)| {
-            let message = || (field, format!("must be {min} to {max}{unit}, not {value}"));
-            (!(min..=max).contains(&value)).then(message)
-        })
-    }
-
     /// Whether the leader may start migrations by itself at `at`.
     pub fn is_automatic_at(&self, at: Timestamp) -> bool {
         self.mode == RebalanceMode::Automatic

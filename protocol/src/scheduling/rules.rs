@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cloud::CloudPolicy;
 use crate::encoding::tagged::is_default;
-use crate::limits::{RULES_MAX, SKEW_MAX, TAINTS_MAX, WEIGHT_MAX};
-use crate::{Labels, Name};
+use crate::{Bounded as _, Labels, Name};
 
 /// A set of hosts that can fail together, from the smallest to the largest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,19 +30,15 @@ pub enum FailureDomain {
 pub struct PlacementRules {
     /// VMs with which this VM shares a host, rack or site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 8))]
     pub affinity: Vec<AffinityRule>,
     /// VMs with which this VM does not share a host, rack or site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 8))]
     pub anti_affinity: Vec<AffinityRule>,
     /// Sets of VMs, including this one, to distribute evenly over hosts, racks or sites.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 8))]
     pub spread: Vec<SpreadRule>,
     /// Host taints that do not exclude this VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 16))]
     pub tolerations: Vec<Toleration>,
     /// The scheduling policy that ranks hosts. Defaults to `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -74,7 +69,6 @@ pub struct AffinityRule {
     pub topology: FailureDomain,
     /// Makes the rule a preference of this strength. A rule without a weight is a hard constraint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 100))]
     pub weight: Option<u8>,
 }
 
@@ -90,11 +84,9 @@ pub struct SpreadRule {
     pub topology: FailureDomain,
     /// How many more selected VMs a domain may have than the emptiest one. Defaults to 1.
     #[serde(default = "one")]
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub max_skew: u32,
     /// Makes the rule a preference of this strength. A rule without a weight is a hard constraint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 100))]
     pub weight: Option<u8>,
 }
 
@@ -189,16 +181,7 @@ impl RuleRef<'_> {
 
     /// Returns the first invalid field of the rule of a VM with `labels`, and the reason.
     fn error(&self, labels: &Labels) -> Option<(&'static str, String)> {
-        if self.selector.is_empty() {
-            return Some(("selector", "must have at least one label".to_owned()));
-        }
-        if let Some(weight) = self.weight.filter(|it| !(1..=WEIGHT_MAX).contains(it)) {
-            return Some(("weight", format!("must be 1 to {WEIGHT_MAX}, not {weight}")));
-        }
-        let RuleKind::Spread { max_skew } = self.kind else { return None };
-        if !(1..=SKEW_MAX).contains(&max_skew) {
-            return Some(("max_skew", format!("must be 1 to {SKEW_MAX}, not {max_skew}")));
-        }
+        let RuleKind::Spread { .. } = self.kind else { return None };
         let (key, value) = self.selector.first_missing_in(labels)?;
         Some(("selector", format!("must select the VM, which lacks the label {key}={value}")))
     }
@@ -234,17 +217,14 @@ impl PlacementRules {
 
     /// Validates the rules of a VM with `labels`. Returns the first invalid field and the reason.
     pub fn error(&self, labels: &Labels) -> Option<(String, String)> {
-        let too_long = |field: &str, max| (field.to_owned(), format!("exceeds {max} entries"));
-        if self.tolerations.len() > TAINTS_MAX {
-            return Some(too_long("tolerations", TAINTS_MAX));
-        }
         let lists = [
             ("affinity", self.affinity.len()),
             ("anti_affinity", self.anti_affinity.len()),
             ("spread", self.spread.len()),
         ];
-        if let Some((list, _)) = lists.iter().find(|(_, len)| *len > RULES_MAX) {
-            return Some(too_long(list, RULES_MAX));
+        // Comparing all pairs of too many rules would take long.
+        if !self.breaches().is_empty() {
+            return None;
         }
         let positions = lists.into_iter().flat_map(|(list, len)| (0..len).map(move |i| (list, i)));
         self.rules().zip(positions).find_map(|(rule, (list, at))| {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::tagged::is_default;
 use crate::identity::secret::Sealed;
-use crate::{ByteCount, Labels, LocalName, Name, ObjectId, VmId};
+use crate::{Bounded as _, ByteCount, Labels, LocalName, Name, ObjectId, VmId};
 
 /// Where a pool stores disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -23,19 +23,16 @@ pub enum PoolBackend {
     /// A separate directory on each host.
     LocalDirectory {
         /// An absolute path, or one relative to the agent's data directory.
-        #[cfg_attr(feature = "openapi", schema(max_length = 256))]
         path: String,
     },
     /// A directory on NFS or a cluster file system that the hosts have mounted.
     SharedDirectory {
         /// An absolute path that leads to the same directory on every host.
-        #[cfg_attr(feature = "openapi", schema(max_length = 256))]
         path: String,
     },
     /// Images in a Ceph pool.
     Rbd {
         /// Ceph monitors, each as `HOST` or `HOST:PORT`. An IPv6 address is in brackets.
-        #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 7))]
         monitors: Vec<String>,
         /// Name of the Ceph pool.
         pool: LocalName,
@@ -113,19 +110,17 @@ pub struct PoolSettings {
     pub host_labels: Labels,
     /// The projects that may put disks in the pool; all if empty.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
     pub projects: Vec<Name>,
     /// Total size of the disks that a shared pool accepts, in percent of its capacity. The default
     /// is 100.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10000))]
     pub overcommit_percent: Option<u32>,
     /// Cache mode of the disks whose own is `auto`, from their VM's next start. Cannot be `unsafe`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cache: DiskCache,
     /// The Ceph user's key. Write-only; an update that omits it keeps the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, max_length = 128))]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub key: Option<PoolSecret>,
 }
 
@@ -147,7 +142,7 @@ impl PoolSettings {
     ///
     /// Hosts write these values into Ceph configuration files and QEMU's file names, so the
     /// separators of those formats are invalid.
-    pub fn first_error(&self) -> Option<(&'static str, &'static str)> {
+    pub fn first_error(&self) -> Option<(String, String)> {
         let (path, monitors) = match &self.backend {
             PoolBackend::Rbd { monitors, .. } => (None, Some(monitors)),
             directory => (directory.path(), None),
@@ -157,8 +152,7 @@ impl PoolSettings {
             is_plain(path, 256, "/._-+@")
                 && parts.split('/').all(|it| !matches!(it, "" | "." | ".."))
         };
-        let are_monitors =
-            |all: &Vec<String>| (1..=7).contains(&all.len()) && all.iter().all(|it| is_monitor(it));
+        let are_monitors = |all: &Vec<String>| all.iter().all(|it| is_monitor(it));
         let checks = [
             (self.cache != DiskCache::Unsafe, "cache", "can be `unsafe` only for single disks"),
             (
@@ -174,7 +168,7 @@ impl PoolSettings {
             (
                 monitors.is_none_or(are_monitors),
                 "backend/monitors",
-                "must have 1 to 7 entries of the form HOST or HOST:PORT, each of at most 64 bytes",
+                "must have entries of the form HOST or HOST:PORT, each of at most 64 bytes",
             ),
             (self.key.is_none() || monitors.is_some(), "key", "applies only to Ceph"),
             (
@@ -183,19 +177,14 @@ impl PoolSettings {
                 "must be base64, as `ceph auth get-key` prints it",
             ),
             (self.host_labels.to_string().len() <= 256, "host_labels", "must be at most 256 bytes"),
-            (self.projects.len() <= 256, "projects", "must have at most 256 entries"),
-            (
-                self.overcommit_percent.is_none_or(|percent| (1..=10_000).contains(&percent)),
-                "overcommit_percent",
-                "must be 1 to 10000",
-            ),
             (
                 self.overcommit_percent.is_none() || self.backend.is_shared(),
                 "overcommit_percent",
                 "applies only to shared pools",
             ),
         ];
-        checks.into_iter().find(|(is_valid, ..)| !is_valid).map(|(_, field, cause)| (field, cause))
+        let broken = checks.into_iter().find(|(is_valid, ..)| !is_valid);
+        self.first_breach().or(broken.map(|(_, field, cause)| (field.to_owned(), cause.to_owned())))
     }
 
     pub fn allows(&self, project: &Name) -> bool {

@@ -10,7 +10,6 @@ use std::str::FromStr;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{REPLICATE_MAX, REPLICATE_MIN};
 use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
 use crate::{ByteCount, ClusterId, HostId, Millis, Name, ObjectId, Timestamp, VmId};
@@ -92,15 +91,6 @@ pub enum ReplicaFileRole {
 impl ReplicaFileRole {
     pub fn is_disk(&self) -> bool {
         matches!(self, Self::Root | Self::Data(_))
-    }
-}
-
-impl ReplicationInterval {
-    /// Returns an error message if the disk replication interval is too short or too long.
-    pub(crate) fn error(self) -> Option<String> {
-        let is_valid = (REPLICATE_MIN..=REPLICATE_MAX).contains(&self.0);
-        let text = || format!("must be {REPLICATE_MIN} to {REPLICATE_MAX}, not {self}");
-        (!is_valid).then(text)
     }
 }
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Name;
 use crate::identity::secret::{REDACTED, Sealed};
-use crate::limits::{CLOUD_INIT_BYTES_MAX, SSH_KEY_LEN_MAX, SSH_KEYS_MAX};
+use crate::limits::{CLOUD_INIT_BYTES_MAX, SSH_KEY_LEN_MAX};
 use crate::network::hostname::GuestHostname;
 
 /// A VM's cloud-init settings. User-data is encrypted and write-only. Any user with read access to
@@ -70,9 +70,6 @@ impl CloudInit {
     /// Returns the path and error message of the first invalid field.
     pub(super) fn error(&self) -> Option<(String, String)> {
         let invalid = |field: &str, message: String| Some((field.to_owned(), message));
-        if self.ssh_keys.len() > SSH_KEYS_MAX {
-            return invalid("ssh_keys", format!("must have at most {SSH_KEYS_MAX} keys"));
-        }
         for (at, key) in self.ssh_keys.iter().enumerate() {
             if !Self::is_key_comment(key) && !is_ssh_key(key) {
                 let message = "must be a line like `ssh-ed25519 AAAA... name`";
@@ -127,7 +124,7 @@ mod tests {
     fn with(change: impl FnOnce(&mut CloudInit)) -> Option<String> {
         let mut seed = CloudInit::default();
         change(&mut seed);
-        seed.error().map(|(field, _)| field)
+        crate::Bounded::first_breach(&seed).or(seed.error()).map(|(field, _)| field)
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{DISK_SERIAL_LEN_MAX, INTERFACE_NAME_LEN_MAX, VLAN_MAX};
+use crate::limits::DISK_SERIAL_LEN_MAX;
 use crate::network::mac::MacAddress;
 use crate::storage::pool::DiskCache;
 use crate::{ByteCount, ImageId, LocalName, Name, VmId, VolumeId};
@@ -248,26 +248,12 @@ impl Nic {
         if !self.addresses.is_empty() && self.is_unmanaged() {
             return Some(("addresses", "needs a managed network".to_owned()));
         }
-        if let Some(bridge) = &self.bridge
-            && bridge.as_str().len() > INTERFACE_NAME_LEN_MAX
-        {
-            let message =
-                format!("a bridge name must have at most {INTERFACE_NAME_LEN_MAX} characters");
-            return Some(("bridge", message));
-        }
         let number = self.bridge.as_ref().and_then(|name| name.as_str().strip_prefix("ncb"));
         if number.is_some_and(|number| number.parse::<u32>().is_ok()) {
             return Some(("bridge", "belongs to a managed network; set `network`".to_owned()));
         }
-        match self.vlan {
-            Some(vlan) if !(1..=VLAN_MAX).contains(&vlan) => {
-                Some(("vlan", format!("must be 1 to {VLAN_MAX}, not {vlan}")))
-            }
-            Some(_) if !self.is_unmanaged() => {
-                Some(("vlan", "needs a bridge or a libvirt network".to_owned()))
-            }
-            _ => None,
-        }
+        let is_misplaced = self.vlan.is_some() && !self.is_unmanaged();
+        is_misplaced.then(|| ("vlan", "needs a bridge or a libvirt network".to_owned()))
     }
 }
 

@@ -13,17 +13,13 @@ use super::policy::{
     HaPolicy, OnDisconnect, OnDrift, OnHostShutdown, RecoveryPointObjective, StopTimeout,
 };
 use crate::encoding::tagged::{self, sparse_struct};
-use crate::limits::{
-    CDROMS_MAX, DISK_MAX, DISKS_MAX, IO_RATE_MAX, IO_RATE_MIN, MEMORY_MAX, MEMORY_MIN,
-    NETWORKS_MAX, PRIORITY_MAX, RPO_MAX, RPO_MIN, START_DELAY_S_MAX, STOP_GRACE_MAX, TEXT_LEN_MAX,
-    VCPUS_MAX, VCPUS_MIN, VCPUS_WITHOUT_IOMMU_MAX,
-};
+use crate::limits::VCPUS_WITHOUT_IOMMU_MAX;
 use crate::scheduling::cloud::CloudPolicy;
 use crate::scheduling::dedicated::DedicatedResources;
 use crate::scheduling::rules::PlacementRules;
 use crate::storage::pool::DiskCache;
 use crate::storage::replica::ReplicationInterval;
-use crate::{ByteCount, ImageId, Labels, LocalName, Millis, SpecError, VcpuCount};
+use crate::{Bounded as _, ByteCount, ImageId, Labels, LocalName, SpecError, VcpuCount};
 
 sparse_struct! {
     defaults = VmSpec::new(VcpuCount(0), ByteCount::ZERO, None);
@@ -167,7 +163,7 @@ sparse_struct! {
         #[serde(default)]
         #[cfg_attr(feature = "openapi", schema(value_type = String, example = "5m"))]
         pub stop_timeout: StopTimeout,
-        /// Free-form note about the VM: at most 1,024 bytes, without control characters.
+        /// Free-form note about the VM: at most 1,024 characters, without control characters.
         #[serde(default)]
         pub description: String,
     }
@@ -247,24 +243,13 @@ impl VmSpec {
 
     /// Validates the spec and returns all errors.
     pub fn errors(&self) -> Vec<SpecError> {
-        let mut errors = SpecErrors::default();
-        errors.range("cpus", self.cpus, VcpuCount(VCPUS_MIN), VcpuCount(VCPUS_MAX));
-        if let Some(max) = self.cpus_max {
-            errors.range("cpus_max", max, self.cpus, VcpuCount(VCPUS_MAX));
+        let mut errors = SpecErrors(self.breaches());
+        if self.cpus_max.is_some_and(|max| max < self.cpus) {
+            errors.push("cpus_max", format!("must be at least `cpus`, {}", self.cpus));
         }
-        errors.range("memory", self.memory, MEMORY_MIN, MEMORY_MAX);
-        if let Some(max) = self.memory_max {
-            errors.range("memory_max", max, self.memory, MEMORY_MAX);
+        if self.memory_max.is_some_and(|max| max < self.memory) {
+            errors.push("memory_max", format!("must be at least `memory`, {}", self.memory));
         }
-        if let Some(disk) = self.disk {
-            errors.range("disk", disk, ByteCount(1), DISK_MAX);
-        }
-        errors.range("stop_timeout", self.stop_timeout.0, Millis(1_000), STOP_GRACE_MAX);
-        if let Some(rpo) = self.rpo {
-            errors.range("rpo", rpo.0, RPO_MIN, RPO_MAX);
-        }
-        errors.range("priority", self.priority, 0, PRIORITY_MAX);
-        errors.range("start_delay_s", self.start_delay_s, 0, START_DELAY_S_MAX);
         if self.start_delay_s > 0 && self.start_order.is_none() {
             errors.push("start_delay_s", "needs a start_order");
         }
@@ -283,19 +268,12 @@ impl VmSpec {
         if let Some(message) = self.on_disconnect.error() {
             errors.push("on_disconnect", message);
         }
-        if let Some(message) = self.replicate.and_then(ReplicationInterval::error) {
-            errors.push("replicate", message);
-        }
         if self.replicate.is_some() && self.image.is_none() {
             let message = "is not supported for adopted VMs, whose disks NovaCron does not manage";
             errors.push("replicate", message);
         }
         if let Some(message) = self.ha.error(self.image.is_some(), self.replicate.is_some()) {
             errors.push("ha", message);
-        }
-        if self.description.len() > TEXT_LEN_MAX || self.description.contains(char::is_control) {
-            let message = format!("must be at most {TEXT_LEN_MAX} bytes of printable text");
-            errors.push("description", message);
         }
         errors.0
     }
@@ -361,8 +339,8 @@ impl VmSpec {
                 .push("topology", format!("must divide the VM's {vcpus} vCPUs into whole sockets"));
         }
         let order = &self.boot_order;
-        if order.is_empty() || (1..order.len()).any(|at| order[..at].contains(&order[at])) {
-            errors.push("boot_order", "must list at least one device, and none twice");
+        if (1..order.len()).any(|at| order[..at].contains(&order[at])) {
+            errors.push("boot_order", "must not list a device twice");
         }
     }
 
@@ -432,33 +410,17 @@ impl VmSpec {
     }
 
     fn drive_errors(&self, errors: &mut SpecErrors) {
-        if self.cdroms.len() > CDROMS_MAX {
-            errors.push("cdroms", format!("a VM can have at most {CDROMS_MAX} CD drives"));
-        }
         let data = self.disks.iter().enumerate();
-        let data = data.map(|(at, disk)| (format!("disks/{at}"), disk.bus, disk.limits));
-        for (path, bus, limits) in
-            data.chain([("root".to_owned(), self.root.bus, self.root.limits)])
-        {
+        let data = data.map(|(at, disk)| (format!("disks/{at}"), disk.bus));
+        for (path, bus) in data.chain([("root".to_owned(), self.root.bus)]) {
             if bus == Some(DiskBus::Ide) && Chipset::of(self.machine.as_ref()) != Chipset::I440fx {
                 errors.push(&format!("{path}/bus"), "`ide` needs an i440FX machine, such as `pc`");
-            }
-            if let Some(iops) = limits.iops {
-                errors.range(&format!("{path}/limits/iops"), iops, 1, u32::MAX);
-            }
-            if let Some(rate) = limits.bytes_per_second {
-                let field = format!("{path}/limits/bytes_per_second");
-                errors.range(&field, rate, IO_RATE_MIN, IO_RATE_MAX);
             }
         }
     }
 
     fn disk_errors(&self, errors: &mut SpecErrors) {
-        if self.disks.len() > DISKS_MAX {
-            errors.push("disks", format!("a VM can have at most {DISKS_MAX} data disks"));
-        }
         for (at, disk) in self.disks.iter().enumerate() {
-            errors.range(&format!("disks/{at}/size"), disk.size, ByteCount::mib(1), DISK_MAX);
             if self.image.is_some() && disk.name.as_str() == "root" {
                 errors.push(&format!("disks/{at}/name"), "`root` is reserved for the root disk");
             }
@@ -475,9 +437,6 @@ impl VmSpec {
     }
 
     fn network_errors(&self, errors: &mut SpecErrors) {
-        if self.networks.len() > NETWORKS_MAX {
-            errors.push("networks", format!("a VM can have at most {NETWORKS_MAX} NICs"));
-        }
         for (at, nic) in self.networks.iter().enumerate() {
             if let Some((field, message)) = nic.error() {
                 errors.push(&format!("networks/{at}/{field}"), message);
@@ -605,24 +564,18 @@ impl VmSpec {
 }
 
 /// Collects the validation errors of a spec.
-#[derive(Default)]
 struct SpecErrors(Vec<SpecError>);
 
 impl SpecErrors {
     fn push(&mut self, field: &str, message: impl Into<String>) {
-        self.0.push(SpecError { field: field.to_owned(), message: message.into() });
-    }
-
-    fn range<T: PartialOrd + std::fmt::Display>(&mut self, field: &str, value: T, min: T, max: T) {
-        if value < min || value > max {
-            self.push(field, format!("must be {min} to {max}, not {value}"));
-        }
+        self.0.push(SpecError::new(field, message));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::TEXT_LEN_MAX;
     use crate::{Digest, VolumeId};
 
     #[test]
@@ -662,7 +615,7 @@ mod tests {
             (r#""os": "windows", "machine": "pc""#, "secure_boot"),
             (r#""cpus_max": 256, "machine": "pc""#, "machine"),
             (r#""topology": {"cores": 3}"#, "topology"),
-            (r#""topology": {"threads": 0}"#, "topology"),
+            (r#""topology": {"threads": 0}"#, "topology/threads"),
             (r#""boot_order": ["disk", "disk"]"#, "boot_order"),
             (
                 r#""firmware": "uefi", "root": {"bus": "scsi"}, "scsi_controller": "vmpvscsi""#,

@@ -3,9 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::STOP_GRACE_MAX;
 use crate::vm::{StopMode, TargetState, VmState};
-use crate::{Millis, Name, VmId};
+use crate::{Bounded as _, Millis, Name, VmId};
 
 /// A request to the agent's admin socket. `vm` is a VM id or name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,11 +81,9 @@ impl StopVm {
     /// # Errors
     /// If `within_ms` exceeds [`STOP_GRACE_MAX`] or is combined with a forced stop.
     pub fn stop_mode(self) -> Result<StopMode, String> {
+        self.first_breach().map_or(Ok(()), |(_, message)| Err(message))?;
         match (self.mode, self.within_ms) {
             (StopChoice::Graceful, None) => Ok(StopMode::Graceful),
-            (StopChoice::Graceful, Some(grace)) if grace > STOP_GRACE_MAX => {
-                Err(format!("must be at most {}, not {}", STOP_GRACE_MAX.0, grace.0))
-            }
             (StopChoice::Graceful, Some(grace)) => Ok(StopMode::Within(grace)),
             (StopChoice::Force, None) => Ok(StopMode::Force),
             (StopChoice::Force, Some(_)) => Err("cannot be combined with a forced stop".to_owned()),

@@ -4,18 +4,13 @@ use novacron_protocol::cluster::upgrade::{
     HealthSample, Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState, UpgradePhase,
     UpgradeRequest,
 };
-use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::wire::upgrade::{PackageInfo, UpgradeComponent, debian_architecture};
-use novacron_protocol::{Labels, Name, ObjectId, UtcTime};
+use novacron_protocol::{Bounded as _, Labels, Name, ObjectId, UtcTime};
 
 use crate::command::MemberRelease;
 use crate::outcome::Rejection;
 use crate::resources::host::Host;
 use crate::state::State;
-
-/// One package for each component and architecture.
-const PACKAGES_MAX: usize = 4;
-const DAY_S: u32 = 24 * 3600;
 
 /// Plans an upgrade: each member in a wave of its own, then the hosts, ordered by site.
 ///
@@ -107,21 +102,18 @@ fn validate(request: &UpgradeRequest) -> Result<Vec<PackageInfo>, Rejection> {
         false => Err(Rejection::invalid(field, format!("cannot upgrade: {message}"))),
     };
     let UpgradeRequest { waves, packages, reboot, replace_members, .. } = request;
-    let rises = waves.first() != Some(&0) && waves.is_sorted_by(|a, b| a < b);
+    if let Some((field, message)) = request.first_breach() {
+        return Err(Rejection::invalid(&field, message));
+    }
+    let rises = waves.is_sorted_by(|a, b| a < b);
     let message = "the waves must be rising percentages that end with 100";
     require(rises && waves.last() == Some(&100), "waves", message)?;
-    let message = "the observation time must be between 1 second and 1 day";
-    require((1..=DAY_S).contains(&request.observe_s), "observe_s", message)?;
-    let message = "the timeout must be between 10 seconds and 1 day";
-    require((10..=DAY_S).contains(&request.timeout_s), "timeout_s", message)?;
     let message = "a reboot takes no packages and replaces no members";
     require(!reboot || (packages.is_empty() && !replace_members), "reboot", message)?;
-    let has_packages = (1..=PACKAGES_MAX).contains(&packages.len());
-    require(*reboot || has_packages, "packages", &format!("give 1 to {PACKAGES_MAX} packages"))?;
+    require(*reboot || !packages.is_empty(), "packages", "give packages, or ask for a reboot")?;
 
     let mut infos: Vec<PackageInfo> = Vec::new();
     for package in packages {
-        require(package.signature.len() <= TEXT_LEN_MAX, "packages", "a signature is too long")?;
         let info = PackageInfo::unverified(&package.signature)
             .map_err(|error| Rejection::invalid("packages", format!("cannot upgrade: {error}")))?;
         let is_same_version = infos.iter().all(|other| other.version == info.version);

@@ -18,6 +18,7 @@ mod projects;
 pub(crate) mod restores;
 mod schedules;
 mod sites;
+mod volume_moves;
 
 use novacron_controlplane_core::apply::RaftConfiguration;
 use novacron_controlplane_core::command::{
@@ -411,7 +412,7 @@ fn host_reserves_memory_max() {
     assert_eq!(used(&lab), ByteCount::gib(3));
     let beyond = VmSpec { memory: ByteCount::gib(4), ..spec.clone() };
     let rejection = lab.edit(1, beyond, 3).unwrap_err();
-    assert_eq!(rejection.message, "memory_max must be 4 GiB to 16 TiB, not 3 GiB");
+    assert_eq!(rejection.message, "memory_max must be at least `memory`, 4 GiB");
 
     lab.edit(1, VmSpec { memory_max: None, ..spec }, 4).unwrap();
     assert_eq!(used(&lab), ByteCount::gib(3), "the guest was started with the old limit");
@@ -459,11 +460,11 @@ fn pending_placement_is_distinguished_from_infeasible_placement() {
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
     let open = lab.state.operation(operation(101)).unwrap();
-    assert_eq!(lab.state.waits_for(open), "a host is being chosen");
+    assert_eq!(lab.state.operation_step(open).detail, "a host is being chosen");
     lab.apply(HostCommand::Cordon { host: host(1), reason: "full".into() }).unwrap();
     let open = lab.state.operation(operation(101)).unwrap();
     let why = "no host can take the VM yet: host h1: it is cordoned: full";
-    assert_eq!(lab.state.waits_for(open), why);
+    assert_eq!(lab.state.operation_step(open).detail, why);
     lab.act(1, VmAction::Stop(StopMode::Force), 2).unwrap();
     let stopped = &lab.state.operation(operation(2)).unwrap().status.state;
     assert_eq!(stopped, &OperationStatus::Done, "an unplaced VM is already stopped");

@@ -11,12 +11,13 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri, header};
 use bytes::Bytes;
 use novacron_api::ProblemCode;
-use novacron_protocol::LogIndex;
-use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, TEXT_LEN_MAX};
+use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
+use novacron_protocol::{Bounded, LogIndex};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use serde_path_to_error::{Path, Segment};
 
-use super::problem::ApiError;
+use super::problem::{ApiError, check_fields};
 use crate::cluster::Consistency;
 
 /// A request's query parameters. Accessors consume them, and [`QueryParams::finish`] rejects any
@@ -170,13 +171,14 @@ pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<LogIndex>, ApiError
     }
 }
 
-/// Validates an operator's free-text reason, found at `pointer` in the request body.
-pub(crate) fn check_reason(pointer: &str, reason: &str) -> Result<(), ApiError> {
-    if (1..=TEXT_LEN_MAX).contains(&reason.len()) && !reason.contains(char::is_control) {
-        return Ok(());
-    }
-    let message = format!("must be 1 to {TEXT_LEN_MAX} bytes without control characters");
-    Err(ApiError::invalid(pointer, message))
+/// Checks the bounds of the fields of `value`, which is at `pointer` in the request body.
+pub(crate) fn check_bounds(pointer: &str, value: &impl Bounded) -> Result<(), ApiError> {
+    check_fields(
+        value
+            .breaches()
+            .into_iter()
+            .map(|error| (format!("{pointer}/{}", error.field), error.message)),
+    )
 }
 
 /// Builds the error for an invalid header.
@@ -242,13 +244,36 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
         return Err(failure.on("", "must be an object"));
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
+    let parsed = serde_path_to_error::deserialize(&mut json);
+    // JSON does not tell 2.0 from 2, and some clients have only floating-point numbers.
+    if parsed.as_ref().is_err_and(|error| error.inner().to_string().contains("floating point"))
+        && let Ok(mut document) = serde_json::from_slice(body)
+        && make_integers(&mut document)
+    {
+        return parse_json(document.to_string().as_bytes());
+    }
+    let value = parsed.map_err(|error| {
         let pointer = pointer_of(error.path());
         let nested = nested_unknown_field(body, &pointer, error.inner());
         bad_json(&nested.unwrap_or(pointer), error.inner())
     })?;
     json.end().map_err(|error| bad_json("", &error))?;
     Ok(value)
+}
+
+/// Converts the floating-point numbers that are unsigned integers. Returns whether there were any.
+fn make_integers(value: &mut Value) -> bool {
+    let each = |changed, value| make_integers(value) | changed;
+    match value {
+        Value::Array(items) => items.iter_mut().fold(false, each),
+        Value::Object(fields) => fields.values_mut().fold(false, each),
+        _ => {
+            let is_integer =
+                |number: &f64| number.fract() == 0.0 && (0.0..u64::MAX as f64).contains(number);
+            let number = value.as_f64().filter(|_| value.is_f64()).filter(is_integer);
+            number.map(|number| *value = Value::from(number as u64)).is_some()
+        }
+    }
 }
 
 /// Finds an unknown field one level below `pointer`. serde's path ends at an internally tagged

@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt as _;
 use novacron_api::ProblemCode;
-use novacron_api::blob::{BLOB_QUERY_DIGESTS_MAX, BlobStored, MissingBlobs, MissingBlobsResponse};
+use novacron_api::blob::{BlobStored, MissingBlobs, MissingBlobsResponse};
 use novacron_controlplane_core::resources::identity::project::Project;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::BLOB_BYTES_MAX;
@@ -16,6 +16,7 @@ use novacron_protocol::{ByteCount, Digest};
 
 use crate::api::find;
 use crate::api::http::body::{interrupted, too_large};
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
@@ -37,12 +38,7 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
         body = MissingBlobsResponse)))]
 async fn missing(ctx: RequestContext, Json(request): Json<MissingBlobs>) -> ApiResult {
     ctx.params.finish()?;
-    if request.digests.len() > BLOB_QUERY_DIGESTS_MAX {
-        return Err(ApiError::invalid(
-            "/digests",
-            format!("must be at most {BLOB_QUERY_DIGESTS_MAX}"),
-        ));
-    }
+    check_bounds("", &request)?;
     let missing = missing_for_caller(&ctx, request.digests).await?;
     Ok(ApiResponse::ok(&MissingBlobsResponse { missing }))
 }

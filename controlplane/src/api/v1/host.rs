@@ -14,7 +14,7 @@ use super::view;
 use crate::api::context::Api;
 use crate::api::crud::handlers::respond_with_target;
 use crate::api::crud::{self, ApiKind, Updatable};
-use crate::api::http::extract::{bad_header, check_reason};
+use crate::api::http::extract::{bad_header, check_bounds};
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
@@ -47,8 +47,9 @@ impl Updatable for HostSpec {
     }
 
     fn update(&mut self, input: HostInput) -> Result<(), ApiError> {
+        check_bounds("/spec", &input)?;
         (self.cordon, self.taints) = (input.cordon, input.taints);
-        self.cordon.iter().try_for_each(|reason| check_reason("/spec/cordon", reason))
+        Ok(())
     }
 }
 
@@ -57,7 +58,7 @@ impl Updatable for HostSpec {
     request_body = CordonHost,
     responses((status = 200, description = "The host", body = HostView)))]
 async fn cordon(ctx: RequestContext, Json(request): Json<CordonHost>) -> ApiResult {
-    check_reason("/reason", &request.reason)?;
+    check_bounds("", &request)?;
     let command = |host| HostCommand::Cordon { host, reason: request.reason }.into();
     let change = ctx.change_target::<HostSpec>(command).await?;
     respond_with_target::<HostSpec>(&ctx, &change.state)

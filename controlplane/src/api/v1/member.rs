@@ -2,8 +2,7 @@
 
 use novacron_api::ProblemCode;
 use novacron_api::member::{
-    AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN, LeadershipTransferred, MemberRole,
-    MemberView, TransferLeadership,
+    AutopilotSettings, LeadershipTransferred, MemberRole, MemberView, TransferLeadership,
 };
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
@@ -17,6 +16,7 @@ use super::view;
 use crate::api::context::Api;
 use crate::api::crud::{self, ApiKind};
 use crate::api::find;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
@@ -114,10 +114,7 @@ async fn autopilot(mut ctx: RequestContext) -> ApiResult {
     responses((status = 200, description = "The new policy", body = AutopilotSettings)))]
 async fn set_autopilot(ctx: RequestContext, Json(request): Json<AutopilotSettings>) -> ApiResult {
     let remove_dead_after = request.remove_dead_after_ms;
-    if remove_dead_after.is_some_and(|span| !(DEAD_AFTER_MIN..=DEAD_AFTER_MAX).contains(&span)) {
-        let message = format!("must be {} to {}, or null", DEAD_AFTER_MIN.0, DEAD_AFTER_MAX.0);
-        return Err(ApiError::invalid("/remove_dead_after_ms", message));
-    }
+    check_bounds("", &request)?;
     let change = ctx.change(ClusterCommand::SetAutopilot { remove_dead_after }).await?;
     let body = AutopilotSettings { remove_dead_after_ms: change.state.remove_dead_after() };
     Ok(ApiResponse::ok(&body).after(&change.state))

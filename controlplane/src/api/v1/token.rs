@@ -2,9 +2,7 @@
 
 use axum::http::StatusCode;
 use novacron_api::ProblemCode;
-use novacron_api::token::{
-    CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
-};
+use novacron_api::token::{CreateToken, TokenCreated, TokenView};
 use novacron_controlplane_core::command::{Command, Manifest};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::member::MemberRole;
@@ -18,6 +16,7 @@ use super::view;
 use crate::api::context::Api;
 use crate::api::crud::handlers::secret_already_returned;
 use crate::api::crud::{self, ApiKind};
+use crate::api::http::extract::check_bounds;
 use crate::api::http::problem::check_fields;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -88,14 +87,8 @@ fn addresses(state: &State) -> Vec<DialAddress> {
 }
 
 fn check(request: &CreateToken) -> Result<(), ApiError> {
+    check_bounds("", request)?;
     let mut errors = Vec::new();
-    if !(TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(&request.ttl_ms) {
-        let message = format!("must be {} to {}", TOKEN_TTL_MIN.0, TOKEN_TTL_MAX.0);
-        errors.push(("/ttl_ms", message));
-    }
-    if !(1..=TOKEN_USES_MAX).contains(&request.uses) {
-        errors.push(("/uses", format!("must be 1 to {TOKEN_USES_MAX}")));
-    }
     if request.host.is_some() && request.role != JoinRole::Host {
         errors.push(("/role", "must be `host` when the `host` field is set".to_owned()));
     }

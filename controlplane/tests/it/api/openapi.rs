@@ -125,6 +125,7 @@ mod integrations {
             let mut command = Command::new("schemathesis");
             command
                 .envs([("SCHEMATHESIS_HOOKS", "checks"), ("NOVACRON_IMAGE", &image)])
+                .env("NOVACRON_CA", member.authority.certificate_pem())
                 .args(["run", "openapi.json", "--url", &format!("https://{}", member.address)])
                 .args(["--header", &format!("Authorization: Bearer {token}")])
                 .args(["--tls-verify=false", "--mode=positive", "--checks", checks])

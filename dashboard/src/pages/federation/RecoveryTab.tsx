@@ -4,6 +4,7 @@ import { Plus } from "lucide-react";
 import { useState } from "react";
 import { Link } from "react-router";
 import { api, type Schema, unwrap, useAction, useList, useProject } from "~/api";
+import * as bounds from "~/api/bounds";
 import { sentenceCase } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { ifUnchanged, useDialog } from "~/pages/access/shared";
@@ -75,8 +76,7 @@ function PlanDialog({ plan, onClose }: { plan?: Plan; onClose: () => void }) {
         <NumberField
           key={vm.name}
           label={`Seconds to wait after starting ${vm.name}`}
-          max={600}
-          min={0}
+          {...bounds.RecoveryStep.delay_s}
           value={vm.delay_s}
           onChange={(delay) =>
             setVms(steps.map((it) => (it === vm ? { ...it, delay_s: delay || undefined } : it)))

@@ -3,6 +3,7 @@
 import { Plus } from "lucide-react";
 import { useState } from "react";
 import { api, type Schema, unwrap } from "~/api";
+import * as bounds from "~/api/bounds";
 import { formatDateTime, shellQuote } from "~/lib/format";
 import { Button, Command, Dialog, FormDialog, Notice, NumberField } from "~/ui";
 
@@ -37,8 +38,7 @@ function JoinDialog({ role, onClose }: { role: JoinRole; onClose: () => void }) 
             label="Number of hosts"
             name="/uses"
             required
-            min={1}
-            max={10_000}
+            {...bounds.CreateToken.uses}
             value={uses}
             onChange={setUses}
           />

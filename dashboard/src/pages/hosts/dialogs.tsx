@@ -4,6 +4,7 @@ import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
 import { useNavigate } from "react-router";
 import { api, type Schema, unwrap } from "~/api";
+import * as bounds from "~/api/bounds";
 import { plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import {
@@ -122,8 +123,7 @@ export function DrainDialog({ host, onClose }: HostDialogProps) {
         label="Concurrent migrations"
         name="/parallel"
         placeholder="Automatic"
-        min={1}
-        max={16}
+        {...bounds.DrainHost.parallel}
         value={parallel}
         onChange={setParallel}
       />

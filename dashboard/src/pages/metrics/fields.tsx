@@ -2,6 +2,7 @@
 
 import { useId, useState } from "react";
 import { type Schema, useApi } from "~/api";
+import * as bounds from "~/api/bounds";
 import { type FieldProps, NumberField, SelectField, TextField } from "~/ui";
 import { formatMatchers, parseMatchers, splitList } from "./matchers";
 import "./metrics.css";
@@ -146,8 +147,7 @@ export function QueryFields({ label, name = "", value, onChange, showTop }: Quer
         <NumberField
           label="Percentile"
           name={`${name}/percentile`}
-          min={0}
-          max={100}
+          {...bounds.SeriesQuery.percentile}
           step="any"
           placeholder="95"
           value={query.percentile}

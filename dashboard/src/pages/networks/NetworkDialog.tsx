@@ -1,6 +1,7 @@
 // The form that creates or edits a managed network.
 
 import { api, type Schema, unwrap } from "~/api";
+import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
 import { Binding } from "~/pages/vm-form/binding";
 import { DeviceList } from "~/pages/vm-form/DeviceFields";
@@ -54,7 +55,12 @@ function LinkFields({ spec }: { spec: Spec }) {
       {link.type === "vlan" && (
         <div className="vm-form-fields">
           <TextField label="Uplink" required {...bind(link).text("uplink")} />
-          <NumberField label="VLAN" required min={1} max={4094} {...bind(link).number("vlan")} />
+          <NumberField
+            label="VLAN"
+            required
+            {...bounds.NetworkLink.vlan}
+            {...bind(link).number("vlan")}
+          />
         </div>
       )}
     </>
@@ -100,10 +106,20 @@ function ForwardFields({ spec }: { spec: Spec }) {
       {(it) => (
         <div className="vm-form-fields">
           <SelectField<string> label="Protocol" options={["tcp", "udp"]} {...it.text("protocol")} />
-          <NumberField label="Host port" required min={1} max={65535} {...it.number("host_port")} />
+          <NumberField
+            label="Host port"
+            required
+            {...bounds.PortForward.host_port}
+            {...it.number("host_port")}
+          />
           <ProjectField {...it.text("project")} />
           <TextField label="VM" required {...it.text("vm")} />
-          <NumberField label="Guest port" required min={1} max={65535} {...it.number("port")} />
+          <NumberField
+            label="Guest port"
+            required
+            {...bounds.PortForward.port}
+            {...it.number("port")}
+          />
         </div>
       )}
     </DeviceList>
@@ -162,8 +178,7 @@ export function NetworkDialog({ old, onClose }: { old?: Network; onClose: () => 
         <TextField label="Domain" placeholder="novacron.internal" {...spec.text("domain")} />
         <NumberField
           label="MTU"
-          min={1280}
-          max={9216}
+          {...bounds.NetworkSpec.mtu}
           placeholder="Automatic"
           {...spec.number("mtu")}
         />

@@ -3,6 +3,7 @@
 import { BrickWall, Plus } from "lucide-react";
 import { useState } from "react";
 import { api, type Schema, unwrap, useList, useProject } from "~/api";
+import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDialog } from "~/pages/access/shared";
 import { useDraft } from "~/pages/alerts/draft";
 import { Binding } from "~/pages/vm-form/binding";
@@ -68,12 +69,15 @@ function RuleFields({ rule }: { rule: Binding<Rule> }) {
         <>
           <NumberField
             label="Port"
-            min={1}
-            max={65535}
+            {...bounds.SecurityRule.port}
             placeholder="All"
             {...rule.number("port")}
           />
-          <NumberField label="Last port" min={1} max={65535} {...rule.number("end_port")} />
+          <NumberField
+            label="Last port"
+            {...bounds.SecurityRule.end_port}
+            {...rule.number("end_port")}
+          />
         </>
       )}
       <SelectField

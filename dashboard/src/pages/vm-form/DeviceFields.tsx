@@ -3,6 +3,7 @@
 import { Plus, X } from "lucide-react";
 import type { ReactNode } from "react";
 import { type Schema, useApi, useList, usePermissions } from "~/api";
+import * as bounds from "~/api/bounds";
 import { formatBytes } from "~/lib/format";
 import { Button, Card, ListField, NumberField, SelectField, SizeField, TextField } from "~/ui";
 import { Binding, type SpecProps } from "./binding";
@@ -214,7 +215,7 @@ export function NetworkFields({ spec, project }: SpecProps) {
                 disabled={Boolean(nic.value.network || nic.value.bridge)}
                 {...nic.text("libvirt_network")}
               />
-              <NumberField label="VLAN" min={1} max={4094} {...nic.number("vlan")} />
+              <NumberField label="VLAN" {...bounds.Nic.vlan} {...nic.number("vlan")} />
               <SelectField
                 label="Model"
                 {...nic.choice("model", ["virtio", "e1000e", "e1000", "vmxnet3", "rtl8139"])}

@@ -2,6 +2,7 @@
 
 import type { ReactNode } from "react";
 import type { Schema } from "~/api";
+import * as bounds from "~/api/bounds";
 import { CheckboxField, LabelsField, NumberField, SelectField, TextField } from "~/ui";
 import type { Binding, SpecProps } from "./binding";
 import { DeviceList } from "./DeviceFields";
@@ -26,8 +27,7 @@ function Rule<T extends AffinityRule>({
       {children}
       <NumberField
         label="Weight"
-        min={1}
-        max={100}
+        {...bounds.AffinityRule.weight}
         hint="Makes the rule a preference; leave empty for a hard rule"
         {...rule.field("weight", Number.NaN)}
       />

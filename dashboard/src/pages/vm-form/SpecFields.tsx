@@ -1,6 +1,7 @@
 // The fields of a VM spec, shared by the create and edit pages.
 
 import { type ReactNode, useState } from "react";
+import * as bounds from "~/api/bounds";
 import { formatBytes } from "~/lib/format";
 import {
   Card,
@@ -128,8 +129,7 @@ function PolicyFields({ spec }: SpecProps) {
       <CloudPolicyField spec={spec} />
       <NumberField
         label="Priority"
-        min={0}
-        max={100}
+        {...bounds.VmSpec.priority}
         hint="Higher priorities are placed first"
         {...spec.number("priority")}
       />
@@ -179,8 +179,7 @@ function PolicyFields({ spec }: SpecProps) {
       />
       <NumberField
         label="Start delay"
-        min={0}
-        max={600}
+        {...bounds.VmSpec.start_delay_s}
         hint="Seconds that later VMs wait for this one"
         {...spec.number("start_delay_s")}
       />

@@ -11,7 +11,6 @@ use crate::resource::ResourceMeta;
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RoleInput {
-    #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 32))]
     pub rules: Vec<PermissionRule>,
 }
 
@@ -36,8 +35,6 @@ pub enum BindingSubject {
     },
     Group {
         /// Name of the group. Groups from an OIDC provider start with `oidc:`.
-        #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 256))]
-        #[cfg_attr(feature = "openapi", schema(pattern = r"^[^\x00-\x1f\x7f-\x9f]+$"))]
         name: String,
     },
 }

@@ -20,7 +20,6 @@ pub struct CreateApiToken {
     pub scope: TokenScope,
     /// Lifetime in milliseconds, from one second to ten years. By default the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1000, maximum = 315360000000_u64))]
     pub ttl_ms: Option<Millis>,
 }
 

@@ -3,9 +3,6 @@
 use novacron_protocol::capacity::{AdditionImpact, FailureImpact, WhatIfAddition};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of VMs that one simulation adds.
-pub const WHAT_IF_VMS_MAX: u32 = 1_000;
-
 /// Request body of `POST /what-if`. The failures happen first, then the VMs are added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -89,7 +89,7 @@ impl DrillFile {
 
     fn check(&self) -> Result<(), String> {
         self.request().check().map_err(|(pointer, message)| {
-            let field = match pointer {
+            let field = match pointer.as_str() {
                 "/duration_ms" => "duration".to_owned(),
                 "/recovery_ms" => "recovery".to_owned(),
                 _ => pointer[1..].replace('/', "."),
@@ -144,8 +144,12 @@ mod tests {
         let valid = fs::read_to_string(examples().join("degrade-link.yaml")).unwrap();
         let dir = tempfile::tempdir().unwrap();
         for (from, to, expected) in [
-            ("duration: 20s", "duration: 2h", "`duration` must be from 1s to 30m"),
-            ("loss_percent: 5", "loss_percent: 100", "`fault.loss_percent` must be at most 99"),
+            ("duration: 20s", "duration: 2h", "`duration` must be 1s to 30m, not 2h"),
+            (
+                "loss_percent: 5",
+                "loss_percent: 100",
+                "`fault.loss_percent` must be 0 to 99, not 100",
+            ),
             ("blast_radius:", "radius:", "unknown field `radius`"),
             ("min: 3", "", "needs `min` or `max`"),
         ] {

@@ -10,7 +10,7 @@ use novacron_protocol::backup::restore::{
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{DiskOrigin, HaPolicy, StopMode, TargetState, VmSpec, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
-use novacron_protocol::{ByteCount, HostId, Name, ObjectId, OperationId, VmId};
+use novacron_protocol::{Bounded as _, ByteCount, HostId, Name, ObjectId, OperationId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::vm::check_feasible;
@@ -180,8 +180,8 @@ impl Transaction<'_> {
 
     pub(crate) fn test_backup(&mut self, request: &BootTestRequest) -> ApplyResult {
         let BootTestRequest { vm: id, operation, .. } = *request;
-        if let Some((field, message)) = request.test.error() {
-            return Err(Rejection::invalid(field, format!("{field} {message}")));
+        if let Some((field, message)) = request.test.first_breach() {
+            return Err(Rejection::invalid(&field, format!("{field} {message}")));
         }
         let backup = self.resources.backups.require(request.backup)?;
         let original = backup.spec.origin.vm;

@@ -2,9 +2,9 @@
 
 use std::cmp::Reverse;
 
-use novacron_protocol::Labels;
 use novacron_protocol::scheduling::host_group::HostGroupSpec;
 use novacron_protocol::scheduling::policy::{DEFAULT_POLICY, SchedulingPolicySpec, Strategy};
+use novacron_protocol::{Bounded as _, Labels};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -123,7 +123,7 @@ fn check_policy(new: &Manifest<SchedulingPolicySpec>) -> Result<(), Rejection> {
     if new.spec.weights.named().iter().all(|(_, weight)| *weight == 0) {
         return Err(Rejection::invalid("weights", "weights must not all be 0"));
     }
-    check_fields(new.spec.error())
+    check_fields(new.spec.first_breach())
 }
 
 fn check_fields(error: Option<(String, String)>) -> Result<(), Rejection> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use novacron_protocol::Bounded as _;
 use novacron_protocol::scheduling::rebalance::{PLAN_MOVES_MAX, PlannedMove, RebalancerSettings};
 
 use crate::apply::transaction::Transaction;
@@ -32,8 +33,8 @@ impl Transaction<'_> {
     }
 
     fn configure_rebalancer(&mut self, settings: &RebalancerSettings) -> Result<(), Rejection> {
-        if let Some((field, message)) = settings.error() {
-            return Err(Rejection::invalid(field, message));
+        if let Some((field, message)) = settings.first_breach() {
+            return Err(Rejection::invalid(&field, message));
         }
         if self.rebalancer.settings != *settings {
             Arc::make_mut(&mut self.rebalancer).settings = settings.clone();

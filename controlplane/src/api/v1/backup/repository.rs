@@ -23,6 +23,7 @@ use novacron_repository::access::open_store;
 use crate::api::context::Api;
 use crate::api::crud::handlers::{check_unchanged, respond_with_target};
 use crate::api::crud::{self, ApiKind};
+use crate::api::http::extract::check_bounds;
 use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -30,10 +31,6 @@ use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::view;
 use crate::api::{diff, find};
 use crate::secrets::SealPurpose;
-
-const CA_BYTES_MAX: usize = 8_192;
-const LOCK_DAYS_MAX: u32 = 3_660;
-const ALLOWED_PROJECTS_MAX: usize = 256;
 
 pub(crate) fn group() -> RouteGroup {
     let path = "/mnt/nas/novacron".to_owned();
@@ -196,40 +193,34 @@ fn validate(settings: &RepositorySettings, secrets: &RepositorySecrets) -> Resul
         true => Ok(()),
         false => Err(ApiError::invalid(&format!("/spec/{field}"), message)),
     };
-    let is_line =
-        |it: &str| (1..=TEXT_LEN_MAX).contains(&it.len()) && !it.contains(char::is_control);
-    let line = format!("must be one line of at most {TEXT_LEN_MAX} bytes");
+    check_bounds("/spec", settings)?;
+    check_bounds("/spec/secrets", secrets)?;
     let is_s3 = matches!(settings.location, RepositoryLocation::S3 { .. });
     for (field, value) in [
         ("secrets/access_key_id", &secrets.access_key_id),
         ("secrets/secret_access_key", &secrets.secret_access_key),
     ] {
         require(value.is_some() || !is_s3, field, "is required for S3")?;
-        require(value.as_deref().is_none_or(is_line), field, &line)?;
     }
     match &settings.location {
         RepositoryLocation::Directory { path } => {
             let is_plain = path.starts_with('/') && !path.split('/').any(|part| part == "..");
-            let is_valid = is_plain && is_line(path) && !path.trim_matches(['/', '.']).is_empty();
+            let is_valid = is_plain && !path.trim_matches(['/', '.']).is_empty();
             require(is_valid, "location/path", "must be an absolute path below `/`, without `..`")?;
         }
-        RepositoryLocation::S3 { url, region, ca, lock_days, site: _ } => {
-            require(is_line(url), "location/url", &line)?;
+        RepositoryLocation::S3 { region, .. } => {
             let is_name = region.as_ref().is_none_or(|it| it.parse::<Name>().is_ok());
             require(is_name, "location/region", "must be a name such as `eu-west-1`")?;
-            let is_small = ca.as_ref().is_none_or(|ca| ca.len() <= CA_BYTES_MAX);
-            require(is_small, "location/ca", &format!("must be at most {CA_BYTES_MAX} bytes"))?;
-            let message = format!("must be at most {LOCK_DAYS_MAX}");
-            require(*lock_days <= LOCK_DAYS_MAX, "location/lock_days", &message)?;
             open_store(&settings.location, secrets, None)
                 .map_err(|error| ApiError::invalid("/spec/location", error.to_string()))?;
         }
     }
     let is_public = |key: &str| {
-        key.starts_with("age1") && is_line(key) && BackupKey::from_file_content(key).is_ok()
+        key.starts_with("age1")
+            && !key.contains(char::is_control)
+            && key.len() <= TEXT_LEN_MAX
+            && BackupKey::from_file_content(key).is_ok()
     };
     let is_valid = settings.control_plane_key.as_deref().is_none_or(is_public);
-    require(is_valid, "control_plane_key", "must be an age public key, which starts with `age1`")?;
-    let message = format!("must have at most {ALLOWED_PROJECTS_MAX} entries");
-    require(settings.projects.len() <= ALLOWED_PROJECTS_MAX, "projects", &message)
+    require(is_valid, "control_plane_key", "must be an age public key, which starts with `age1`")
 }

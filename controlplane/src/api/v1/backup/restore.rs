@@ -11,12 +11,12 @@ use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec}
 use novacron_protocol::backup::catalog::USER_DATA_ATTACHMENT;
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::limits::DISKS_MAX;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{Name, VmId};
 use novacron_repository::access::{self, OpenError};
 
 use crate::api::find;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResult, Json, OptionalJson};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::routes::{Route, routes};
@@ -48,10 +48,8 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
     }
     let source = ctx.find::<BackupSpec>(&state)?;
     let (backup, start, operation) = (source.meta.id, request.start, ctx.new_operation());
+    check_bounds("/to", &request.to)?;
     match request.to {
-        RestoreDestination::InPlace { disks } if disks.len() > DISKS_MAX + 1 => {
-            Err(ApiError::invalid("/to/disks", "lists more disks than a VM can have"))
-        }
         RestoreDestination::InPlace { disks } => accepted(
             &ctx.change(VmCommand::RestoreInPlace { backup, disks, start, operation }).await?,
         ),
@@ -128,9 +126,7 @@ async fn restore_identity(
 async fn test(ctx: RequestContext, OptionalJson(test): OptionalJson<BootTest>) -> ApiResult {
     let state = ctx.read_latest().await?.state;
     ctx.caller.require(&state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
-    if let Some((field, message)) = test.error() {
-        return Err(ApiError::invalid(&format!("/{field}"), message));
-    }
+    check_bounds("", &test)?;
     // The temporary VM keeps the backup's storage pools and CPU model.
     let (mut spec, _) = state.restored_spec(ctx.find::<BackupSpec>(&state)?)?;
     (spec.networks, spec.dedicated) = Default::default();

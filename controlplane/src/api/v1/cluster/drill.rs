@@ -27,7 +27,7 @@ use novacron_transport::{Endpoint, FAULT_START_DELAY, dns};
 
 use crate::api::context::Api;
 use crate::api::crud::{self, ApiKind, handlers};
-use crate::api::http::extract::check_reason;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
@@ -72,7 +72,7 @@ impl ApiKind for DrillSpec {
         (status = 200, description = "The drill (dry run)", body = DrillView)))]
 pub(crate) async fn start(mut ctx: RequestContext, Json(request): Json<StartDrill>) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
-    request.check().map_err(|(pointer, message)| ApiError::invalid(pointer, message))?;
+    request.check().map_err(|(pointer, message)| ApiError::invalid(&pointer, message))?;
     let endpoint = enabled(&ctx.api)?;
     let state = ctx.read_latest().await?.state;
     let mut leader = None;
@@ -118,7 +118,7 @@ pub(crate) async fn start(mut ctx: RequestContext, Json(request): Json<StartDril
     request_body = DrillResult,
     responses((status = 200, description = "The drill", body = DrillView)))]
 pub(crate) async fn finish(ctx: RequestContext, Json(result): Json<DrillResult>) -> ApiResult {
-    check_reason("/reason", &result.reason)?;
+    check_bounds("", &result)?;
     let endpoint = enabled(&ctx.api)?;
     // Ending a fault must not need a quorum, so the local state comes first.
     let mut state = ctx.api.cluster.state();

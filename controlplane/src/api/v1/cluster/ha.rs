@@ -5,7 +5,7 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::identity::access::AccessKind;
 
-use crate::api::http::extract::check_reason;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
@@ -31,7 +31,7 @@ pub(crate) async fn show(mut ctx: RequestContext) -> ApiResult {
     request_body = DisarmHa,
     responses((status = 200, description = "The HA state", body = HaView)))]
 pub(crate) async fn disarm(ctx: RequestContext, Json(request): Json<DisarmHa>) -> ApiResult {
-    check_reason("/reason", &request.reason)?;
+    check_bounds("", &request)?;
     let change = ctx.change(ClusterCommand::Disarm { reason: request.reason }).await?;
     Ok(respond(&change.state))
 }

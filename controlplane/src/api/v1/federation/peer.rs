@@ -6,7 +6,6 @@ use axum::http::StatusCode;
 use novacron_api::ProblemCode;
 use novacron_api::federation::peer::{AddPeer, CreatePeerToken, PeerTokenView, PeerView};
 use novacron_api::resource::ResourceManifest;
-use novacron_api::token::{TOKEN_TTL_MAX, TOKEN_TTL_MIN};
 use novacron_controlplane_core::command::{Command, Manifest, PeerCommand};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::federation::peer::{
@@ -27,6 +26,7 @@ use serde_json::json;
 use crate::api::context::Api;
 use crate::api::crud::handlers::secret_already_returned;
 use crate::api::crud::{self, ApiKind, Updatable};
+use crate::api::http::extract::check_bounds;
 use crate::api::http::problem::FINALIZE_HINT;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -141,11 +141,8 @@ async fn create_token(
     Json(body): Json<ResourceManifest<CreatePeerToken>>,
 ) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
+    check_bounds("/spec", &body.spec)?;
     let CreatePeerToken { projects, role, accept_migrations, ttl_ms } = body.spec;
-    if !(TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(&ttl_ms) {
-        let message = format!("must be {} to {}", TOKEN_TTL_MIN.0, TOKEN_TTL_MAX.0);
-        return Err(ApiError::invalid("/spec/ttl_ms", message));
-    }
     let cluster = own_cluster(&ctx.read_latest().await?.state)?;
     let grant = PeerClusterSpec { projects, role, accept_migrations };
     PeerClusterSpec::authorize(&ctx, None, &grant)?;

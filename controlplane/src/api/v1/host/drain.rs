@@ -8,12 +8,11 @@ use novacron_controlplane_core::resources::vm::migration::MigrationReadiness;
 use novacron_controlplane_core::scheduler::drain;
 use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
 use crate::api::find;
-use crate::api::http::extract::check_reason;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::problem::unexpected_outcome;
-use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
+use crate::api::http::{ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::v1::view;
 use crate::threads::run_blocking;
@@ -43,13 +42,9 @@ pub(crate) async fn drain(
         ctx.caller.require(&ctx.api.cluster.state(), Verb::Read, kind, None)?;
     }
     let dry_run = ctx.params.flag("dry_run")?;
+    check_bounds("", &request)?;
     let reason = request.reason.unwrap_or_else(|| DEFAULT_REASON.to_owned());
-    check_reason("/reason", &reason)?;
     let parallel = request.parallel;
-    if let Some(found) = parallel.filter(|it| !(1..=DRAIN_PARALLEL_MAX).contains(it)) {
-        let message = format!("must be 1 to {DRAIN_PARALLEL_MAX}, not {found}");
-        return Err(ApiError::invalid("/parallel", message));
-    }
     if dry_run {
         let read = ctx.read_latest().await?;
         let respond = move || {

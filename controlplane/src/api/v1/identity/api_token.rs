@@ -1,7 +1,5 @@
 //! `/api-tokens`: named credentials with an optional scope and expiry.
 
-use std::ops::RangeInclusive;
-
 use axum::http::StatusCode;
 use novacron_api::identity::api_token::{ApiTokenCreated, ApiTokenView, CreateApiToken};
 use novacron_api::{Page, ProblemCode};
@@ -16,12 +14,11 @@ use super::owner::{OwnerQuery, find_owner, may_revoke};
 use crate::api::auth::bearer::BearerToken;
 use crate::api::crud::handlers::secret_already_returned;
 use crate::api::find;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::page::PageRequest;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
-
-const TTL_MS: RangeInclusive<u64> = 1000..=10 * 365 * 24 * 3600 * 1000;
 
 pub(crate) fn group() -> RouteGroup {
     RouteGroup::authenticated("api-tokens").with(routes![list, create, revoke])
@@ -71,10 +68,8 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     request_body(content = CreateApiToken, example = json!({ "name": "example" })),
     responses((status = 201, description = "The new token", body = ApiTokenCreated)))]
 async fn create(ctx: RequestContext, Json(body): Json<CreateApiToken>) -> ApiResult {
+    check_bounds("", &body)?;
     let CreateApiToken { name, user, scope, ttl_ms } = body;
-    if ttl_ms.is_some_and(|ttl| !TTL_MS.contains(&ttl.0)) {
-        return Err(ApiError::invalid("/ttl_ms", "must be between one second and ten years"));
-    }
     let (principal, state) = (&ctx.caller.principal, ctx.read_latest().await?.state);
     let user = find_owner(&ctx, &state, user.as_ref().map(Name::as_str), Verb::Write)?.meta.id;
     if let Some(project) = &scope.project

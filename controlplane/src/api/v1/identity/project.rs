@@ -5,7 +5,6 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::identity::project::Project;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::{ProjectSpec, Quota};
-use novacron_protocol::limits::{PROJECT_RATE_MAX, QUOTA_COUNT_MAX, TEXT_LEN_MAX};
 use novacron_protocol::{ByteCount, ObjectId};
 use uuid::Uuid;
 
@@ -13,6 +12,7 @@ use crate::api::context::Api;
 use crate::api::crud::handlers::{ListQuery, respond_with_target};
 use crate::api::crud::{self, ApiKind, Creatable, NewObject, Updatable};
 use crate::api::find;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResult};
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
@@ -83,20 +83,5 @@ impl Creatable for ProjectSpec {
 }
 
 fn validate(spec: ProjectSpec) -> Result<ProjectSpec, ApiError> {
-    if spec.description.chars().count() > TEXT_LEN_MAX
-        || spec.description.contains(char::is_control)
-    {
-        let message = format!("must be at most {TEXT_LEN_MAX} printable characters");
-        return Err(ApiError::invalid("/spec/description", message));
-    }
-    for (pointer, value, min, max) in [
-        ("/spec/quota/vms", spec.quota.vms, 0, QUOTA_COUNT_MAX),
-        ("/spec/quota/vcpus", spec.quota.vcpus, 0, QUOTA_COUNT_MAX),
-        ("/spec/requests_per_second", spec.requests_per_second, 1, PROJECT_RATE_MAX),
-    ] {
-        if value.is_some_and(|value| !(min..=max).contains(&value)) {
-            return Err(ApiError::invalid(pointer, format!("must be {min} to {max}")));
-        }
-    }
-    Ok(spec)
+    check_bounds("/spec", &spec).map(|()| spec)
 }

@@ -14,7 +14,6 @@ use novacron_controlplane_core::resources::user::{Role, User, UserKind, UserSpec
 use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::UserId;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::limits::USER_GROUPS_MAX;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -25,7 +24,7 @@ use crate::api::context::Api;
 use crate::api::crud::handlers::{self, check_unchanged, secret_already_returned};
 use crate::api::crud::{self, ApiKind, Updatable};
 use crate::api::find;
-use crate::api::http::extract::OptionalJson;
+use crate::api::http::extract::{OptionalJson, check_bounds};
 use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -79,10 +78,7 @@ impl Updatable for UserSpec {
 
     fn update(&mut self, input: UserInput) -> Result<(), ApiError> {
         check_unchanged("/spec/kind", &self.to_input().kind, &input.kind)?;
-        if input.groups.len() > USER_GROUPS_MAX {
-            let message = format!("must have at most {USER_GROUPS_MAX} entries");
-            return Err(ApiError::invalid("/spec/groups", message));
-        }
+        check_bounds("/spec", &input)?;
         self.role = input.role.map(|role| match role {
             UserRole::Viewer => Role::Viewer,
             UserRole::Operator => Role::Operator,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use novacron_api::scheduling::capacity::{WHAT_IF_VMS_MAX, WhatIfReport, WhatIfRequest};
+use novacron_api::scheduling::capacity::{WhatIfReport, WhatIfRequest};
 use novacron_api::scheduling::cost::{CostComparison, UsageReport};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::constraints::reserve;
@@ -19,7 +19,7 @@ use novacron_protocol::scheduling::cost::USAGE_DAYS_MAX;
 use novacron_protocol::{ByteCount, HostId, Timestamp, UtcTime, VcpuCount};
 
 use crate::api::find;
-use crate::api::http::extract::bad_param;
+use crate::api::http::extract::{bad_param, check_bounds};
 use crate::api::http::problem::check_fields;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -46,9 +46,7 @@ pub(crate) fn group() -> RouteGroup {
 async fn what_if(ctx: RequestContext, Json(mut request): Json<WhatIfRequest>) -> ApiResult {
     ctx.caller.require(&ctx.api.cluster.state(), Verb::Read, AccessKind::Vms, None)?;
     if let Some(add) = &mut request.add {
-        if !(1..=WHAT_IF_VMS_MAX).contains(&add.count) {
-            return Err(ApiError::invalid("/add/count", format!("must be 1 to {WHAT_IF_VMS_MAX}")));
-        }
+        check_bounds("/add", &*add)?;
         // User-data would have to be encrypted, and may name a secret that the caller cannot read.
         add.spec.cloud_init = Default::default();
         let errors = add.spec.errors().into_iter();

@@ -7,7 +7,7 @@ use novacron_protocol::host::ResourceAmounts;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::scheduling::host_group::HostGroupSpec;
 use novacron_protocol::scheduling::policy::{SchedulingPolicySpec, Strategy};
-use novacron_protocol::{ObjectId, VcpuCount};
+use novacron_protocol::{Bounded as _, ObjectId, VcpuCount};
 use uuid::Uuid;
 
 use crate::api::context::Api;
@@ -84,7 +84,7 @@ impl Updatable for SchedulingPolicySpec {
     }
 
     fn update(&mut self, input: Self) -> Result<(), ApiError> {
-        check(input.error())?;
+        check(input.first_breach())?;
         *self = input;
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Creatable for SchedulingPolicySpec {
     }
 
     fn create(id: Uuid, spec: Self) -> Result<NewObject<Self>, ApiError> {
-        check(spec.error())?;
+        check(spec.first_breach())?;
         Ok(NewObject { id: ObjectId::from_uuid(id), spec, token: None })
     }
 }

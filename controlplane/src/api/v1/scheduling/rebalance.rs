@@ -10,6 +10,7 @@ use novacron_controlplane_core::scheduler::rebalance::{self, PlanInputs};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::scheduling::rebalance::{RebalancePlan, RebalancerSettings};
 
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
@@ -38,9 +39,7 @@ pub(crate) async fn configure(
     Json(settings): Json<RebalancerSettings>,
 ) -> ApiResult {
     authorize(&ctx)?;
-    if let Some((field, message)) = settings.error() {
-        return Err(ApiError::invalid(&format!("/{field}"), message));
-    }
+    check_bounds("", &settings)?;
     change(&ctx, RebalanceCommand::Configure(settings)).await
 }
 

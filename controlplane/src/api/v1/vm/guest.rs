@@ -9,6 +9,7 @@ use novacron_protocol::limits::{
     GUEST_ARGS_BYTES_MAX, GUEST_CHUNK_BYTES_MAX, GUEST_STDIN_BYTES_MAX, TEXT_LEN_MAX,
 };
 use novacron_protocol::scheduling::cloud::Capability;
+use novacron_protocol::types::bound::{Limited as _, line};
 use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::vm::guest_access::{
     GuestCommand, GuestFileChunk, GuestProcess, GuestRequest, GuestResponse,
@@ -19,6 +20,7 @@ use novacron_protocol::wire::hello::Peer;
 
 use super::console::{host_of, rejected_by_host};
 use crate::api::find;
+use crate::api::http::extract::check_bounds;
 use crate::api::http::problem::unexpected_response;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -36,7 +38,7 @@ const AUDIT_LOOKBACK: usize = 64;
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/exec", request_body = GuestCommand,
     responses((status = 200, description = "The process has started", body = GuestProcess)))]
 pub(crate) async fn exec(ctx: RequestContext, Json(command): Json<GuestCommand>) -> ApiResult {
-    check_path("/program", &command.program)?;
+    check_bounds("", &command)?;
     // Allow five bytes per argument for its encoded length.
     let args_bytes: usize = command.args.iter().map(|arg| arg.len() + 5).sum();
     check_size("/args", args_bytes, GUEST_ARGS_BYTES_MAX)?;
@@ -142,15 +144,8 @@ fn check_file(path: &str) -> Result<(), ApiError> {
     if !path.starts_with(['/', '\\']) && path.get(1..2) != Some(":") {
         return Err(ApiError::invalid("/path", "must be an absolute path"));
     }
-    check_path("/path", path)
-}
-
-fn check_path(pointer: &str, path: &str) -> Result<(), ApiError> {
-    if path.is_empty() || path.len() > TEXT_LEN_MAX || path.contains(char::is_control) {
-        let message = format!("must be 1 to {TEXT_LEN_MAX} bytes of printable text");
-        return Err(ApiError::invalid(pointer, message));
-    }
-    Ok(())
+    path.breach(&line(1, TEXT_LEN_MAX))
+        .map_or(Ok(()), |message| Err(ApiError::invalid("/path", message)))
 }
 
 fn check_size(pointer: &str, bytes: usize, max: usize) -> Result<(), ApiError> {

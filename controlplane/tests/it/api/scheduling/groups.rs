@@ -31,7 +31,6 @@ fn invalid_settings_are_refused_by_name() {
         ("update", json!({ "max_surge": 0 })),
         ("autoscale/max", json!(1)),
         ("autoscale/target", json!(0)),
-        ("health/command", json!([""])),
         ("template/cpus", json!(0)),
         ("template/image", json!("0".repeat(64))),
         ("template/networks", json!([{ "mac": "52:54:00:12:34:56" }])),
@@ -40,6 +39,8 @@ fn invalid_settings_are_refused_by_name() {
         let response = member.post("/instance-groups", with(&valid, path, value)).expect(422);
         assert_eq!(response.problem().errors[0].pointer, format!("/spec/{path}"));
     }
+    let response = member.post("/instance-groups", with(&valid, "health/command", json!([""])));
+    assert_eq!(response.expect(422).problem().errors[0].pointer, "/spec/health/command/0");
     assert_eq!(member.post("/instance-groups", valid).expect(201).json["desired_size"], 2);
 }
 

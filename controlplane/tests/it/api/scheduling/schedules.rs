@@ -19,8 +19,8 @@ fn invalid_schedule_is_refused_with_its_field() {
         ("cron", json!("0 24 * * *"), "cron", "hour field"),
         ("time_zone", json!("Berlin"), "time_zone", "IANA"),
         ("selector", Value::Null, "selector", "is required"),
-        ("retries", json!(11), "retries", "between 0 and 10"),
-        ("action", json!({ "kind": "snapshot", "keep": 0 }), "action/keep", "between 1"),
+        ("retries", json!(11), "retries", "0 to 10, not 11"),
+        ("action", json!({ "kind": "snapshot", "keep": 0 }), "action/keep", "must be 1 to"),
         ("action", json!({ "kind": "backup" }), "action/repository", "repository"),
     ] {
         let mut body = manifest(json!({ "kind": "stop" }), json!({}));

@@ -2,6 +2,7 @@
 
 import { useState } from "react";
 import { api, type Schema, unwrap, useProject } from "~/api";
+import * as bounds from "~/api/bounds";
 import { plural } from "~/lib/format";
 import { Card, Form, Notice, NumberField, Table, TextField } from "~/ui";
 import { AffectedVms } from "./AffectedVms";
@@ -94,8 +95,7 @@ export function WhatIf() {
               name="/add/count"
               required
               disabled={!like}
-              min={1}
-              max={1000}
+              {...bounds.WhatIfAddition.count}
               value={count}
               onChange={setCount}
             />

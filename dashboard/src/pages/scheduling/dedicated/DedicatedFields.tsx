@@ -1,6 +1,7 @@
 // The fields of the VM form for pinned CPUs, hugepages and PCI devices.
 
 import { useState } from "react";
+import * as bounds from "~/api/bounds";
 import { CheckboxField, NumberField, SelectField, TextField } from "~/ui";
 import type { SpecProps } from "../../vm-form/binding";
 import { formatDevices, parseDevices } from "./devices";
@@ -26,8 +27,7 @@ export function DedicatedFields({ spec }: SpecProps) {
       <SelectField label="Hugepages" {...dedicated.choice("hugepages", ["2MiB", "1GiB"], "None")} />
       <NumberField
         label="NUMA nodes"
-        min={1}
-        max={8}
+        {...bounds.DedicatedResources.numa_nodes}
         hint="Defaults to 1 with pinning or hugepages"
         {...dedicated.number("numa_nodes")}
       />

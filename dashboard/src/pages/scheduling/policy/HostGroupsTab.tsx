@@ -3,6 +3,7 @@
 import { Plus, Server } from "lucide-react";
 import { useState } from "react";
 import { api, type Schema, unwrap, useList } from "~/api";
+import * as bounds from "~/api/bounds";
 import { formatBytes } from "~/lib/format";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
 import { Binding } from "~/pages/vm-form/binding";
@@ -50,15 +51,13 @@ function HostGroupDialog({ old, onClose }: { old?: HostGroup; onClose: () => voi
       />
       <NumberField
         label="CPU overcommit (%)"
-        min={50}
-        max={6400}
+        {...bounds.HostGroupSpec.cpu_overcommit_percent}
         hint="400 allows 4 vCPUs per hardware thread; defaults to the agent's setting"
         {...spec.number("cpu_overcommit_percent")}
       />
       <NumberField
         label="Memory overcommit (%)"
-        min={50}
-        max={400}
+        {...bounds.HostGroupSpec.memory_overcommit_percent}
         placeholder="100"
         hint="Above 100, a host can run out of memory and kill VMs"
         {...spec.number("memory_overcommit_percent")}

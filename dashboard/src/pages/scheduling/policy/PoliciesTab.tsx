@@ -1,5 +1,6 @@
 // Scheduling policies: the strategy and weights that rank hosts.
 
+import * as bounds from "~/api/bounds";
 import { Plus, SlidersHorizontal } from "lucide-react";
 import { useState } from "react";
 import { api, type Schema, unwrap, useList } from "~/api";
@@ -66,8 +67,7 @@ function SchedulingPolicyDialog({ old, onClose }: { old?: SchedulingPolicy; onCl
         <NumberField
           key={key}
           label={`Weight of ${subject}`}
-          min={0}
-          max={100}
+          {...bounds.ScoreWeights.fit}
           placeholder="Default"
           {...spec.child("weights").number(key)}
         />

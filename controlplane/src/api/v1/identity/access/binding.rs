@@ -10,11 +10,11 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::ObjectId;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::limits::BINDING_GROUP_CHARS_MAX;
 
 use crate::api::context::Api;
 use crate::api::crud::handlers::{check_unchanged, respond_with_target};
 use crate::api::crud::{self, ApiKind};
+use crate::api::http::extract::check_bounds;
 use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
@@ -134,19 +134,14 @@ fn resolve(
     state: &State,
     input: BindingInput,
 ) -> Result<BindingSpec, ApiError> {
+    check_bounds("/spec/subject", &input.subject)?;
     let invalid = |message: String| ApiError::invalid("/spec/subject/name", message);
     let subject = match input.subject {
         BindingSubject::User { name } => {
             let user = find::object::<UserSpec>(state, ctx.project(), name.as_str());
             Subject::User(user.map_err(|_| invalid(format!("there is no user {name}")))?.meta.id)
         }
-        BindingSubject::Group { name } => {
-            let max = BINDING_GROUP_CHARS_MAX;
-            if !(1..=max).contains(&name.chars().count()) || name.contains(char::is_control) {
-                return Err(invalid(format!("must have 1 to {max} printable characters")));
-            }
-            Subject::Group(name)
-        }
+        BindingSubject::Group { name } => Subject::Group(name),
     };
     Ok(BindingSpec { subject, role: input.role, cluster_wide: input.cluster_wide })
 }

@@ -9,20 +9,17 @@ use novacron_controlplane_core::resources::identity::access::{
 };
 use novacron_controlplane_core::store::{Metadata, Object, default_project};
 use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
-use novacron_protocol::limits::ROLE_RULES_MAX;
 use novacron_protocol::{Labels, LogIndex, ObjectId};
 use uuid::Uuid;
 
 use crate::api::context::Api;
 use crate::api::crud::handlers::{self, ListQuery};
 use crate::api::crud::{self, ApiKind, Creatable, NewObject, Updatable};
+use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
 use crate::api::v1::view;
-
-/// Maximum number of kinds in a rule. A rule must be able to name every kind.
-const RULE_KINDS_MAX: usize = 64;
 
 pub(crate) fn group() -> RouteGroup {
     crud::group::<RoleSpec>().with([
@@ -79,17 +76,8 @@ impl Creatable for RoleSpec {
     }
 }
 
-fn validate(RoleInput { rules }: RoleInput) -> Result<RoleSpec, ApiError> {
-    let check_len = |pointer: &str, len: usize, max: usize| match (1..=max).contains(&len) {
-        true => Ok(()),
-        false => Err(ApiError::invalid(pointer, format!("must have 1 to {max} entries"))),
-    };
-    check_len("/spec/rules", rules.len(), ROLE_RULES_MAX)?;
-    for (at, rule) in rules.iter().enumerate() {
-        check_len(&format!("/spec/rules/{at}/verbs"), rule.verbs.len(), ROLE_RULES_MAX)?;
-        check_len(&format!("/spec/rules/{at}/kinds"), rule.kinds.len(), RULE_KINDS_MAX)?;
-    }
-    Ok(RoleSpec { rules })
+fn validate(input: RoleInput) -> Result<RoleSpec, ApiError> {
+    check_bounds("/spec", &input).map(|()| RoleSpec { rules: input.rules })
 }
 
 async fn list(mut ctx: RequestContext) -> ApiResult {

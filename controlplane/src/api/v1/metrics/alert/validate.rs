@@ -4,13 +4,14 @@ use std::fmt::Display;
 
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::metrics::alert::{
-    ALERT_TEXT_LEN_MAX, AlertCondition, AlertRuleSpec, ReceiverSpec, ReceiverTarget, SilenceSpec,
+    AlertCondition, AlertRuleSpec, ReceiverSpec, ReceiverTarget, SilenceSpec,
 };
 use novacron_protocol::metrics::query::{LabelMatcher, SeriesQuery};
 use novacron_protocol::wire::telemetry::catalog;
 use serde::Serialize;
 
 use crate::api::http::ApiError;
+use crate::api::http::extract::check_bounds;
 use crate::telemetry::notify;
 
 /// Maximum encoded size of a spec. It also bounds the lists and texts within.
@@ -18,7 +19,7 @@ const SPEC_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn rule(spec: AlertRuleSpec) -> Result<AlertRuleSpec, ApiError> {
     check_size(&spec)?;
-    check_line("summary", &spec.summary, 1)?;
+    check_bounds("/spec", &spec)?;
     match &spec.condition {
         AlertCondition::Threshold { query, divide_by, above, below } => {
             check_query("query", query)?;
@@ -56,9 +57,8 @@ pub(super) fn rule(spec: AlertRuleSpec) -> Result<AlertRuleSpec, ApiError> {
 
 pub(super) fn silence(spec: SilenceSpec) -> Result<SilenceSpec, ApiError> {
     check_size(&spec)?;
-    ensure(!spec.matchers.is_empty(), "matchers", "must not be empty")?;
+    check_bounds("/spec", &spec)?;
     check_matchers(&spec.matchers)?;
-    check_line("comment", &spec.comment, 0)?;
     ensure(spec.ends_at > spec.starts_at, "ends_at", "must be after starts_at")?;
     let has_pauses = spec.repeat_ms().is_none_or(|ms| ms > (spec.ends_at.0 - spec.starts_at.0).0);
     ensure(has_pauses, "repeat_days", "must be longer than the silence")?;
@@ -76,8 +76,8 @@ pub(super) fn receiver(spec: ReceiverSpec) -> Result<ReceiverSpec, ApiError> {
                 "needs either url or url_secret",
             )?;
         }
-        ReceiverTarget::Smtp { user, to, .. } => {
-            ensure(!to.is_empty(), "target/to", "must not be empty")?;
+        ReceiverTarget::Smtp { user, .. } => {
+            check_bounds("/spec/target", &spec.target)?;
             let is_complete = user.is_some() == spec.secret.is_some();
             ensure(is_complete, "target", "needs both user and secret to log in, or neither")?;
         }
@@ -99,12 +99,6 @@ fn check_size(spec: &impl Serialize) -> Result<(), ApiError> {
         ));
     }
     Ok(())
-}
-
-fn check_line(field: &str, text: &str, len_min: usize) -> Result<(), ApiError> {
-    let fits = (len_min..=ALERT_TEXT_LEN_MAX).contains(&text.chars().count());
-    let message = format!("must have {len_min} to {ALERT_TEXT_LEN_MAX} printable characters");
-    ensure(fits && !text.contains(char::is_control), field, message)
 }
 
 fn check_matchers(matchers: &[LabelMatcher]) -> Result<(), ApiError> {
