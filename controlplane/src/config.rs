@@ -90,9 +90,7 @@ pub struct RaftConfig {
     pub election_ticks: u32,
     /// Interval between leader heartbeats in ticks.
     pub heartbeat_ticks: u32,
-    /// Duration of the leader's read lease in milliseconds; 0 disables the lease. After each
-    /// heartbeat, a follower refuses to vote for this long. No other leader can be elected in that
-    /// time, so the leader can serve reads without contacting a quorum.
+    /// Has no effect. Configuration files of release 0.2.0 may set it.
     pub read_lease_ms: u64,
     /// Minimum number of log entries between snapshots.
     pub snapshot_every: u64,
@@ -476,12 +474,6 @@ impl Config {
         }
         if self.raft.election_ticks < self.raft.heartbeat_ticks * 3 {
             return value("raft.election_ticks", "must be at least 3 times raft.heartbeat_ticks");
-        }
-        if self.raft.read_lease_ms > 2_000 {
-            return value(
-                "raft.read_lease_ms",
-                "must be 0 to 2000, because the lease delays leader failover",
-            );
         }
         if self.raft.snapshot_every < 100 {
             return value("raft.snapshot_every", "must be at least 100");

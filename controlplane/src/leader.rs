@@ -432,7 +432,7 @@ fn check_clock(local: Timestamp, cluster: Timestamp) {
 /// are applied. Returns `false` on failure or timeout.
 async fn confirmed(raft: RaftHandle) -> bool {
     let confirmed = async {
-        let index = raft.confirmed_index().await.ok()?;
+        let index = raft.read_index().await.ok()?;
         raft.state().wait_for(|state| state.applied() >= index).await.ok().map(drop)
     };
     timeout(CONFIRMATION_TIMEOUT, confirmed).await.ok().flatten().is_some()

@@ -448,7 +448,6 @@ fn start_driver(
         tick: config.tick(),
         election_ticks: config.raft.election_ticks as usize,
         heartbeat_ticks: config.raft.heartbeat_ticks as usize,
-        read_lease: Duration::from_millis(config.raft.read_lease_ms),
         snapshot_every: config.raft.snapshot_every,
         snapshot_pause: SNAPSHOT_PAUSE,
         keep_entries: KEEP_ENTRIES,

@@ -19,7 +19,6 @@ mod logger;
 mod manual;
 mod memory_log;
 mod publish;
-mod read_lease;
 mod ready;
 mod rounds;
 mod snapshots;
@@ -55,13 +54,12 @@ use self::log_writer::LogWriter;
 pub use self::manual::ApplyObserver;
 use self::memory_log::MemoryLog;
 use self::publish::StatusLog;
-use self::read_lease::ReadLease;
 use self::snapshots::SnapshotMaker;
 use self::stalls::StallTracker;
 use self::thrifty::ThriftySender;
 use self::timing::ElectionTimeout;
 use super::deliveries::{SnapshotDeliveries, SnapshotDelivery};
-use super::handle::{DriverInput, Proposal, RaftHandle, ReadRequest, SnapshotRejection};
+use super::handle::{DriverInput, Proposal, RaftHandle, SnapshotRejection};
 use super::membership::MembershipChange;
 use super::metrics::RaftMetrics;
 use super::proposals::{PendingRequests, ProposeRejection, ReadReply};
@@ -101,12 +99,6 @@ pub struct DriverOptions {
     /// Minimum election timeout in ticks. Voters with higher IDs use progressively longer timeouts.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// Duration of the leader's read lease. After each Raft heartbeat, this member refuses to vote
-    /// for this long. While a quorum refuses to vote, no new leader can be elected, so the leader
-    /// can serve reads on its own.
-    ///
-    /// Zero disables the lease. The leader must then contact a quorum before serving a read.
-    pub read_lease: Duration,
     /// Minimum number of log entries between snapshots. A snapshot is also postponed while the
     /// log's size in bytes is small relative to the previous snapshot.
     pub snapshot_every: u64,
@@ -163,12 +155,7 @@ pub struct Driver<O> {
     /// to report whether it was installed.
     received_snapshots: Vec<(State, oneshot::Sender<Result<(), SnapshotRejection>>)>,
     proposals: BatchQueue<Proposal>,
-    reads: BatchQueue<ReadRequest>,
-    lease: ReadLease,
-    /// Reads that the leader intends to serve under its read lease, without contacting a quorum.
-    /// The lease must still be valid after a read arrives. These reads therefore wait for the next
-    /// driver iteration, which checks the lease against the current time.
-    leased: Vec<ReadReply>,
+    reads: BatchQueue<ReadReply>,
     waiters: PendingRequests,
     commit_broadcast: CommitBroadcast,
     thrifty: ThriftySender,
@@ -264,8 +251,6 @@ impl<O: Outbound> Driver<O> {
         };
         let mut driver = Self {
             waiters: PendingRequests::new(options.nonce),
-            lease: ReadLease::new(now, options.read_lease),
-            leased: Vec::new(),
             now,
             next_tick: now + options.tick,
             tick: options.tick,
@@ -347,7 +332,6 @@ impl<O: Outbound> Driver<O> {
     /// [`DriverError`] if the disk fails or a committed entry cannot be applied.
     pub fn turn(&mut self, now: Instant) -> Result<Option<Instant>, DriverError> {
         self.now = now;
-        self.lease.handle_now(now);
         self.take_inputs()?;
         self.report_snapshot_results();
         if self.stop_deadline.is_none() && self.stop.load(Ordering::Relaxed) {
@@ -379,7 +363,6 @@ impl<O: Outbound> Driver<O> {
             self.reads.poll_timeout(now),
             self.commit_broadcast.poll_timeout(),
             self.thrifty.poll_timeout(),
-            (!self.leased.is_empty()).then_some(now),
         ];
         Ok(due.into_iter().flatten().chain([self.next_tick]).min())
     }
@@ -506,9 +489,6 @@ impl<O: Outbound> Driver<O> {
         {
             let interval = self.tick * self.options.heartbeat_ticks as u32;
             self.stalls.handle_leader(self.now, Term(message.term), interval);
-        }
-        if !self.lease.admit(self.node.raft.term, &message) {
-            return;
         }
         if self.is_awaited(&message) {
             self.thrifty.handle_timely_response(&message);

@@ -70,21 +70,6 @@ pub(super) struct Proposal {
     pub(super) reply: ProposeReply,
 }
 
-/// A request for the log index that must be applied before a linearizable read (`ReadIndex`).
-#[derive(Debug)]
-pub(super) struct ReadRequest {
-    pub(super) proof: LeadershipProof,
-    pub(super) reply: ReadReply,
-}
-
-/// How the leader must confirm its leadership for a read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LeadershipProof {
-    Quorum,
-    /// Rely on the leader's read lease if it is valid; otherwise confirm leadership with a quorum.
-    LeaseOrQuorum,
-}
-
 /// A consistent copy of a member's log: the latest snapshot, the applied entries after it, and the
 /// resulting state.
 #[derive(Debug)]
@@ -106,7 +91,7 @@ pub(super) enum SnapshotJobError {
 pub struct RaftHandle {
     pub(super) inbox: Sender<DriverInput>,
     pub(super) proposals: Sender<Proposal>,
-    pub(super) reads: Sender<ReadRequest>,
+    pub(super) reads: Sender<ReadReply>,
     pub(super) stop: Arc<AtomicBool>,
     pub(super) state: watch::Receiver<Arc<State>>,
     pub(super) status: watch::Receiver<RaftStatus>,
@@ -166,26 +151,8 @@ impl RaftHandle {
     /// # Errors
     /// [`ReadRejection`] if no leader is known, or this member is overloaded or stopping.
     pub async fn read_index(&self) -> Result<LogIndex, ReadRejection> {
-        self.read(LeadershipProof::LeaseOrQuorum).await
-    }
-
-    /// Like [`Self::read_index`], but always confirms with a quorum, so it does not depend on
-    /// clocks.
-    ///
-    /// # Errors
-    /// As for [`Self::read_index`].
-    pub async fn confirmed_index(&self) -> Result<LogIndex, ReadRejection> {
-        self.read(LeadershipProof::Quorum).await
-    }
-
-    async fn read(&self, proof: LeadershipProof) -> Result<LogIndex, ReadRejection> {
-        Self::request(
-            &self.reads,
-            |reply| ReadRequest { proof, reply },
-            ReadRejection::Busy,
-            ReadRejection::Stopping,
-        )
-        .await
+        Self::request(&self.reads, |reply| reply, ReadRejection::Busy, ReadRejection::Stopping)
+            .await
     }
 
     /// Sends a request to the driver and awaits the response. Fails with `busy` if `queue` is full

@@ -236,8 +236,7 @@ impl<O: Outbound> Driver<O> {
     }
 
     pub(super) fn send(&mut self, messages: Vec<eraftpb::Message>) {
-        for mut message in messages {
-            self.lease.stamp(&mut message);
+        for message in messages {
             if self.is_leader() && message.get_msg_type() == eraftpb::MessageType::MsgAppend {
                 self.commit_broadcast.handle_sent(LogIndex(message.commit));
             }

@@ -6,7 +6,7 @@ use novacron_protocol::{LogIndex, Term};
 use raft::eraftpb;
 
 use super::{Driver, Outbound};
-use crate::raft::handle::{DriverInput, LeadershipProof, Proposal};
+use crate::raft::handle::Proposal;
 use crate::raft::proposals::{ProposalResponses, ProposeRejection, ReadRejection, ReadReply};
 
 /// Maximum number of pending commands, and of pending reads.
@@ -17,41 +17,8 @@ impl<O: Outbound> Driver<O> {
         self.reopen_idle_queues();
         let proposals = self.proposals.take(self.now);
         self.propose(proposals);
-        self.serve_lease_reads();
         let reads = self.reads.take(self.now);
-        let may_lease = !reads.is_empty()
-            && reads.iter().all(|read| read.proof == LeadershipProof::LeaseOrQuorum);
-        let replies = reads.into_iter().map(|read| read.reply).collect();
-        if may_lease && self.has_lease() {
-            // The read lease was checked against the cached `self.now`, which is stale if the
-            // process was suspended. Defer the reads to the next driver iteration, which checks the
-            // lease again with a fresh time.
-            self.leased = replies;
-            let _ = self.inbox_tx.try_send(DriverInput::Wake);
-        } else {
-            self.read(replies);
-        }
-    }
-
-    fn serve_lease_reads(&mut self) {
-        let replies = std::mem::take(&mut self.leased);
-        if replies.is_empty() || !self.has_lease() {
-            return self.read(replies);
-        }
-        for reply in replies {
-            let _ = reply.send(Ok(LogIndex(self.node.raft.raft_log.committed)));
-        }
-    }
-
-    /// Returns whether this member is the leader, knows the latest commit index and held a valid
-    /// read lease at the start of this driver iteration.
-    fn has_lease(&self) -> bool {
-        let raft = &self.node.raft;
-        let mut grantors = self.lease.grantors(raft.term).peekable();
-        self.is_leader()
-            && grantors.peek().is_some()
-            && raft.commit_to_current_term()
-            && raft.prs().has_quorum(&grantors.chain([raft.id]).collect())
+        self.read(reads);
     }
 
     pub(super) fn reopen_idle_queues(&mut self) {

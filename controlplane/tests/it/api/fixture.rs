@@ -159,7 +159,6 @@ impl TestMember {
             tick: Duration::from_millis(10),
             election_ticks: 20,
             heartbeat_ticks: 2,
-            read_lease: Duration::ZERO,
             snapshot_every: 10_000,
             snapshot_pause: Duration::ZERO,
             keep_entries: 10,

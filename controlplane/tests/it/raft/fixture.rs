@@ -400,7 +400,6 @@ fn options(net: &TestNetwork, id: MemberId) -> DriverOptions {
         // A one-second election timeout, so that a busy test machine causes no spurious elections.
         election_ticks: 100,
         heartbeat_ticks: 2,
-        read_lease: Duration::ZERO,
         snapshot_every: SNAPSHOT_EVERY,
         snapshot_pause: net.inner.lock().unwrap().snapshot_pause,
         keep_entries: 10,

@@ -206,7 +206,7 @@ impl LeaderTerm {
         }
         if leases.poll_confirmation() {
             let handle = handle.clone();
-            let response = DriverResponse::of(async move { handle.confirmed_index().await });
+            let response = DriverResponse::of(async move { handle.read_index().await });
             self.confirmation = Some((response, now + CONFIRMATION_TIMEOUT));
             output.wakes_driver = true;
         }

@@ -38,19 +38,11 @@ pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
     let tick = Duration::from_millis([20, 50, 100][rng.index(3)]);
     let sizes = LogSizes { segment_sectors: 128 << rng.below(3), batch_bytes: 8 << 10 };
     let (snapshot_every, keep_entries) = (rng.within(20..400), rng.within(0..100));
-    // A read lease lets the Raft leader serve reads without contacting a quorum. Give the members
-    // different lease durations, including one above the election timeout of 10 ticks. Reads must
-    // stay linearizable with every duration.
-    let lease_ticks = |node: usize| match case.has_leases && case.seed.is_multiple_of(2) {
-        true => [0, 6, 9, 14][(case.seed / 2 + node as u64) as usize % 4],
-        false => 0,
-    };
     let options = |node: usize| DriverOptions {
         member: MemberId(node as u64 + 1),
         tick,
         election_ticks: 10,
         heartbeat_ticks: 3,
-        read_lease: tick * lease_ticks(node),
         snapshot_every,
         snapshot_pause: Duration::from_secs(case.seed % 3 * 40),
         keep_entries,
