@@ -11,5 +11,4 @@ pub(crate) mod jwt;
 pub(crate) mod limits;
 pub mod oidc;
 pub(crate) mod password;
-mod rate_limit;
 pub(crate) mod revocation;

@@ -18,8 +18,9 @@ use novacron_protocol::{Digest, RequestId, UserId};
 use super::bearer::{BearerToken, RefreshToken};
 use super::cookies::{ACCESS_COOKIE, check_origin, cookie_value};
 use super::jwt::{AccessTokenError, AccessTokenVerifier, install_provider};
-use super::rate_limit::LoginLimiter;
+use super::limits::{HashedLimiter, INVALID_TOKENS_PER_ADDRESS};
 use crate::api::http::ApiError;
+use crate::api::http::concurrency::network_of;
 use crate::api::http::extract::bad_header;
 use crate::api::http::server::ClientConnection;
 use crate::clock::Clock;
@@ -31,7 +32,7 @@ pub(crate) struct Authenticator {
     cluster: ClusterHandle,
     clock: Clock,
     access_tokens: AccessTokenVerifier,
-    login_limiter: LoginLimiter,
+    failures: HashedLimiter,
 }
 
 /// The reason why a request is not authenticated. Only the audit log gets it, so that a client
@@ -52,7 +53,12 @@ impl Authenticator {
     pub(crate) fn new(cluster: ClusterHandle, clock: Clock) -> Self {
         install_provider();
         let access_tokens = AccessTokenVerifier::default();
-        Self { cluster, clock, access_tokens, login_limiter: LoginLimiter::new(clock) }
+        Self {
+            cluster,
+            clock,
+            access_tokens,
+            failures: HashedLimiter::new(INVALID_TOKENS_PER_ADDRESS),
+        }
     }
 
     /// Returns the request's user and marks its connection as authenticated.
@@ -110,7 +116,7 @@ impl Authenticator {
         if matches!(failure, AuthFailure::AccessToken(AccessTokenError::Expired)) {
             return Err(failure.into());
         }
-        self.login_limiter.count_failure(client_address(parts)).map_err(|wait| {
+        self.failures.check(network_of(client_address(parts))).map_err(|wait| {
             ApiError::new(ProblemCode::TooManyRequests, "too many failed logins from this address")
                 .retry_after(wait)
                 .audit_reason(failure.to_string())

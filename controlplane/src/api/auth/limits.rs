@@ -26,6 +26,9 @@ const BURST_S: NonZeroU32 = nonzero(4);
 const PUBLIC_PER_ADDRESS: Quota = per_second(nonzero(20));
 /// A quarter of the calls that a member makes to the OIDC provider at once.
 const PUBLIC_IN_FLIGHT_PER_ADDRESS: NonZeroU32 = nonzero(8);
+/// Each invalid token can cost a linearizable read and log space. A valid one is accepted even from
+/// an address that is over this limit.
+pub(super) const INVALID_TOKENS_PER_ADDRESS: Quota = per_minute(20, 20);
 const LOGINS_PER_ADDRESS: Quota = per_minute(60, 60);
 const LOGINS_PER_ADDRESS_AND_USER: Quota = per_minute(1, 20);
 /// Several times [`LOGINS_PER_ADDRESS_AND_USER`], so that one address cannot exhaust it.
@@ -237,18 +240,18 @@ impl<K: Hash + Eq> LimiterTable<K> {
 /// A rate limiter for keys that an attacker chooses. A keyed hash maps them to 65,536 slots, which
 /// bounds memory without eviction. Otherwise a flood of new keys could reset an exhausted budget.
 #[derive(Debug)]
-struct HashedLimiter {
+pub(super) struct HashedLimiter {
     quota: Quota,
     hasher: RandomState,
     slots: LimiterTable<u16>,
 }
 
 impl HashedLimiter {
-    fn new(quota: Quota) -> Self {
+    pub(super) fn new(quota: Quota) -> Self {
         Self { quota, hasher: RandomState::new(), slots: LimiterTable::new() }
     }
 
-    fn check(&self, key: impl Hash) -> Result<(), Duration> {
+    pub(super) fn check(&self, key: impl Hash) -> Result<(), Duration> {
         self.slots.check(self.hasher.hash_one(key) as u16, self.quota)
     }
 }

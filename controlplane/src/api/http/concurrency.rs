@@ -78,4 +78,13 @@ mod tests {
         drop(second);
         assert!(limit.open.lock().is_empty());
     }
+
+    #[test]
+    fn neighbours_in_one_ipv6_subnet_are_one_address() {
+        let one: IpAddr = "2001:db8:1:2::1".parse().unwrap();
+        let other: IpAddr = "2001:db8:1:2:ffff::9".parse().unwrap();
+        assert_eq!(network_of(one), network_of(other));
+        let mapped: IpAddr = "::ffff:10.0.0.1".parse().unwrap();
+        assert_eq!(network_of(mapped), "10.0.0.1".parse::<IpAddr>().unwrap());
+    }
 }
