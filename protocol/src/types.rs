@@ -1,6 +1,7 @@
 //! Basic value types: ids, names, digests and units.
 
 pub mod address;
+pub mod backoff;
 pub mod bound;
 pub mod digest;
 pub mod id;

@@ -9,10 +9,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use novacron_protocol::types::backoff::Backoff;
 use novacron_protocol::vm::lease;
 use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{DialAddress, MemberId};
-use novacron_transport_core::backoff::Backoff;
 use novacron_transport_core::link::{LinkAction, LinkPriority, ReconnectingLink};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};

@@ -20,7 +20,6 @@
 //! - An HA VM starts only while the host holds a lease, and begins to stop before the lease
 //!   expires.
 
-mod backoff;
 pub mod desired;
 pub mod host;
 pub mod leadership;

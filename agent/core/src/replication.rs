@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use novacron_protocol::VmId;
-
-use crate::backoff::next_delay;
+use novacron_protocol::types::backoff::Backoff;
 
 /// The next replication time of each replicated VM.
 #[derive(Debug, Default)]
@@ -24,7 +23,7 @@ struct ScheduleEntry {
 
 /// Initial and maximum retry delay after a failed replication. The VM's interval also caps the
 /// delay.
-const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+const RETRY: Backoff = Backoff { first: Duration::from_secs(10), max: Duration::from_secs(600) };
 
 impl ReplicationSchedule {
     /// Replaces the set of replicated VMs and their intervals.
@@ -65,7 +64,7 @@ impl ReplicationSchedule {
 
     pub fn handle_failed(&mut self, now: Duration, vm: VmId) {
         let Some(entry) = self.0.get_mut(&vm) else { return };
-        entry.next = now + next_delay(RETRY, &mut entry.failures).min(entry.interval);
+        entry.next = now + RETRY.next_delay(&mut entry.failures).min(entry.interval);
     }
 
     /// Returns the replication interval of `vm`, or `None` if it is not replicated.

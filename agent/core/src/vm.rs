@@ -55,7 +55,6 @@ use storage::StorageState;
 pub use task::{TaskOutcome, VmTask};
 use transition::{VmEvent, VmGoal, VmPhase, VmStep, reported_as};
 
-use crate::backoff::next_delay;
 use crate::desired::VmProgress;
 
 /// The state machine that reconciles one VM with its desired state.
@@ -611,7 +610,7 @@ impl VmReconciler {
             RetryKind::Waiting => (WAITING_BACKOFF, &mut self.attempts),
             RetryKind::Crashed => (CRASHED_BACKOFF, &mut self.crashes),
         };
-        let until = Some(now + next_delay(delays, count));
+        let until = Some(now + delays.next_delay(count));
         self.retry = Some(RetryState { kind, step, reason: truncate_reason(reason), until });
     }
 

@@ -10,12 +10,12 @@ use futures_util::{StreamExt as _, stream};
 use novacron_controlplane_core::command::{Actor, Envelope, ImageCommand};
 use novacron_controlplane_core::resources::image::Image;
 use novacron_protocol::limits::BLOB_BYTES_MAX;
+use novacron_protocol::types::backoff::Backoff;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Digest, ImageId, MemberId};
 use novacron_transport::SessionError;
-use novacron_transport_core::backoff::Backoff;
 use tokio::time::{Instant, timeout_at};
 
 use super::gc::GcStats;

@@ -21,7 +21,6 @@
 
 pub mod acp;
 pub mod ass;
-pub mod backoff;
 pub mod certificate;
 pub mod class;
 pub mod fallback;

@@ -17,7 +17,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::backoff::Backoff;
+use novacron_protocol::types::backoff::Backoff;
 
 /// Session duration that resets the backoff. Shorter sessions count as failures, which avoids a
 /// reconnect loop with a peer that accepts and immediately closes.

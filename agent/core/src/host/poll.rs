@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::backoff::next_delay;
+use novacron_protocol::types::backoff::Backoff;
 
 /// Schedules hypervisor polls: periodically, and promptly after events, with at most one in flight.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// trigger these reads, and the delay lets a burst of events share one read.
 const SPACING: Duration = Duration::from_millis(10);
 /// Initial and maximum retry delay while the hypervisor is unreachable.
-const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(4) };
 
 impl HypervisorPoller {
     /// Creates a poller whose first poll is due immediately.
@@ -48,7 +48,7 @@ impl HypervisorPoller {
 
     pub(super) fn handle_failure(&mut self) {
         self.in_flight = false;
-        self.due_at = self.now + next_delay(RETRY, &mut self.failures);
+        self.due_at = self.now + RETRY.next_delay(&mut self.failures);
     }
 
     /// Requests a new hypervisor poll as soon as possible.

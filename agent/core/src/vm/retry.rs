@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::types::backoff::Backoff;
 
 use super::transition::VmStep;
 
@@ -26,16 +27,16 @@ pub(super) enum RetryKind {
 
 /// Initial and maximum delay before retrying a VM task that ended with `TaskOutcome::Rejected`.
 /// The delays are long because such errors rarely clear by themselves.
-pub(super) const FAILED_BACKOFF: (Duration, Duration) =
-    (Duration::from_secs(10), Duration::from_secs(300));
+pub(super) const FAILED_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(10), max: Duration::from_secs(300) };
 /// Initial and maximum retry delay while a dependency is unavailable, short enough to notice a
 /// recovered link within seconds.
-pub(super) const WAITING_BACKOFF: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(8));
+pub(super) const WAITING_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(1), max: Duration::from_secs(8) };
 /// Initial and maximum restart delay for a crashed guest, so that a boot loop does not load the
 /// host.
-pub(super) const CRASHED_BACKOFF: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(64));
+pub(super) const CRASHED_BACKOFF: Backoff =
+    Backoff { first: Duration::from_secs(1), max: Duration::from_secs(64) };
 
 /// Shortens the reason for a failure to the length that a report allows.
 pub(super) fn truncate_reason(mut text: String) -> String {

@@ -536,7 +536,7 @@ fn source_receives_the_preparation_error() {
         harness.reconciler.handle_prepare_migration(from, 1),
         DestinationReadiness::Failed("the disk is full".to_owned())
     );
-    harness.advance(FAILED_BACKOFF.0.as_secs());
+    harness.advance(FAILED_BACKOFF.first.as_secs());
     assert_eq!(
         harness.reconciler.handle_prepare_migration(from, 1),
         DestinationReadiness::Preparing,

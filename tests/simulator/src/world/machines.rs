@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use novacron_agent_core::VmTask;
+use novacron_protocol::types::backoff::Backoff;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
-use novacron_transport_core::backoff::Backoff;
 
 use super::{Event, PeerOutput, World};
 use crate::checks::Violation;

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-/// Retry delay that doubles with each attempt, from `first` up to `max`. Each delay is randomly
-/// shortened by up to half, so that agents do not all reconnect at once after a control-plane
-/// member fails.
+/// Retry delay that doubles with each attempt, from `first` up to `max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     pub first: Duration,
@@ -17,14 +15,18 @@ impl Backoff {
     pub const LINK: Self =
         Self { first: Duration::from_millis(100), max: Duration::from_millis(1500) };
 
-    /// Returns the delay before retry `attempt` (starting at 0). `entropy` selects a value between
-    /// 50 % and 100 % of `min(first * 2^attempt, max)`.
-    pub fn delay(&self, attempt: u32, entropy: u64) -> Duration {
-        let doubled = 1_u32
-            .checked_shl(attempt)
-            .map_or(self.max, |factor| self.first.checked_mul(factor).unwrap_or(self.max));
-        let half = doubled.min(self.max) / 2;
-        half + crate::jitter(half, entropy)
+    /// Returns the delay before retry `attempt` (starting at 0), shortened by up to half according to
+    /// `entropy`, so that agents do not all reconnect at once after a member fails.
+    pub fn delay(&self, mut attempt: u32, entropy: u64) -> Duration {
+        let half = self.next_delay(&mut attempt) / 2;
+        half + half.mul_f64(entropy as f64 / u64::MAX as f64)
+    }
+
+    /// Returns `min(first * 2^failures, max)`, and counts one more failure.
+    pub fn next_delay(&self, failures: &mut u32) -> Duration {
+        let delay = self.first.saturating_mul(2_u32.saturating_pow(*failures)).min(self.max);
+        *failures = failures.saturating_add(1);
+        delay
     }
 }
 
