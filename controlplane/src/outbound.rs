@@ -5,13 +5,12 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::{self, PemObject as _};
 use ureq::http::{Method, Request, Response, Uri};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::tls::Certificate;
 
 /// Timeout of a whole request, from name resolution to the end of the response.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,19 +44,13 @@ impl Outbound {
     pub fn new(ca_file: Option<&Path>) -> Result<Self, OutboundError> {
         let roots = match ca_file {
             Some(path) => read_certificates(path)
-                .map_err(|cause| OutboundError::CaFile { path: path.to_owned(), cause })?,
-            None => rustls_native_certs::load_native_certs().certs,
+                .map_err(|cause| OutboundError::CaFile { path: path.to_owned(), cause })?
+                .iter()
+                .map(|der| Certificate::from_der(der).to_owned())
+                .collect(),
+            None => novacron_http::system_roots(),
         };
-        let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .build();
-        let config = ureq::Agent::config_builder()
-            .tls_config(tls)
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .proxy(None)
+        let config = novacron_http::config(&roots)
             .user_agent(concat!("novacron-controlplane/", env!("CARGO_PKG_VERSION")))
             .timeout_global(Some(TIMEOUT))
             .build();

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context as _, Result, bail};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::tls::Certificate;
 
 /// A client with a pool of connections. Cheap to clone; clones share the pool.
 #[derive(Debug, Clone)]
@@ -18,17 +18,13 @@ pub(crate) struct Http {
 impl Http {
     /// Creates an HTTP client without TLS or authentication, for third-party programs such as etcd.
     pub(crate) fn plain() -> Self {
-        Self { agent: settings().build().new_agent(), authorization: None }
+        Self { agent: settings(&[]).build().new_agent(), authorization: None }
     }
 
     /// Creates a client that trusts the CA in `ca_pem` and sends the bearer `token`.
     pub(crate) fn trusting(ca_pem: &str, token: &str) -> Result<Self> {
         let ca = Certificate::from_pem(ca_pem.as_bytes()).context("parse CA certificate")?;
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&[ca]))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .build();
-        let agent = settings().tls_config(tls).build().new_agent();
+        let agent = settings(&[ca]).build().new_agent();
         Ok(Self { agent, authorization: Some(format!("Bearer {token}").into()) })
     }
 
@@ -50,11 +46,10 @@ impl Http {
     }
 }
 
-fn settings() -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
-    ureq::Agent::config_builder()
-        .http_status_as_error(false)
-        .max_redirects(0)
-        .proxy(None)
+fn settings(
+    roots: &[Certificate<'static>],
+) -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
+    novacron_http::config(roots)
         .max_idle_connections(CONNECTIONS_MAX)
         .max_idle_connections_per_host(CONNECTIONS_MAX)
         .timeout_global(Some(RESPONSE_WITHIN))

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::{self, Method};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::tls::Certificate;
 
 use crate::endpoint::Endpoint;
 use crate::error::{ClientError, EndpointError};
@@ -127,21 +127,8 @@ impl Client {
         roots: Vec<Certificate<'static>>,
         credentials: impl Credentials + 'static,
     ) -> Self {
-        #[allow(deprecated, reason = "all NovaCron programs use ring")]
-        let crypto = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(crypto)
-            .build();
-        let agent = ureq::Agent::config_builder()
-            .tls_config(tls)
+        let agent = novacron_http::config(&roots)
             .https_only(true)
-            .http_status_as_error(false)
-            // Members never redirect, and following a redirect could leak the token.
-            .max_redirects(0)
-            // Ignore proxy environment variables: members are reached directly.
-            .proxy(None)
-            .user_agent(concat!("novacron/", env!("CARGO_PKG_VERSION")))
             .max_idle_connections(IDLE_CONNECTIONS_MAX)
             .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
             .timeout_resolve(Some(CONNECT_TIMEOUT))

@@ -5,13 +5,11 @@ use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::{ByteCount, Digest};
 use percent_encoding::percent_decode_str;
 use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::checksum::Checksum;
 use crate::error::{ImportError, ImportResult, invalid, reading, writing};
@@ -102,16 +100,11 @@ fn expected_checksum(source: &str, text: &str) -> ImportResult<Checksum> {
 
 /// Builds a client that trusts the system's CAs and never follows a redirect from HTTPS to HTTP.
 fn agent(url: &str) -> Agent {
-    let roots = rustls_native_certs::load_native_certs().certs;
-    let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .build();
-    Agent::config_builder()
-        .tls_config(tls)
+    novacron_http::config(&novacron_http::system_roots())
+        .http_status_as_error(true)
+        .max_redirects(10)
+        .proxy(ureq::Proxy::try_from_env())
         .https_only(url.starts_with("https://"))
-        .user_agent(concat!("novacron/", env!("CARGO_PKG_VERSION")))
         .timeout_connect(Some(IO_TIMEOUT))
         .timeout_per_read(Some(IO_TIMEOUT))
         .build()

@@ -1,7 +1,6 @@
 //! Signs and sends requests to the EC2 Query API.
 
 use std::fmt::Display;
-use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use aws_credential_types::Credentials;
@@ -12,7 +11,6 @@ use novacron_protocol::Name;
 use novacron_protocol::scheduling::cloud::CloudCredentials;
 use roxmltree::Node;
 use serde::Deserialize;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use url::form_urlencoded;
 
 use super::{Ec2Settings, response};
@@ -77,17 +75,7 @@ pub(super) struct QueryClient {
 
 impl QueryClient {
     pub(super) fn new(settings: &Ec2Settings) -> Self {
-        let roots = rustls_native_certs::load_native_certs().certs;
-        let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .build();
-        let agent = ureq::Agent::config_builder()
-            .tls_config(tls)
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .proxy(None)
+        let agent = novacron_http::config(&novacron_http::system_roots())
             .timeout_global(Some(Duration::from_secs(settings.timeout_s.into())))
             .build()
             .new_agent();

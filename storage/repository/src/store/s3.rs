@@ -1,7 +1,6 @@
 //! A store in a bucket of an S3-compatible server, as in the Amazon S3 API Reference (2006-03-01).
 
 use std::io::Read as _;
-use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, thread};
 
@@ -11,7 +10,7 @@ use md5::{Digest as _, Md5};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use ureq::http::{Request, Response};
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+use ureq::tls::{Certificate, PemItem};
 
 use super::throttle::{Direction, Throttle, ThrottledReader};
 use super::{OBJECT_BYTES_MAX, ObjectInfo, ObjectStore, StoreError, check_key, check_len};
@@ -76,19 +75,9 @@ impl S3Store {
         let roots = match (&config.ca, bucket.base_url().scheme()) {
             (Some(pem), _) => parse_certificates(pem)?,
             (None, "http") => Vec::new(),
-            (None, _) => (rustls_native_certs::load_native_certs().certs.iter())
-                .map(|der| Certificate::from_der(der).to_owned())
-                .collect(),
+            (None, _) => novacron_http::system_roots(),
         };
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .build();
-        let agent = ureq::Agent::config_builder()
-            .tls_config(tls)
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .proxy(None)
+        let agent = novacron_http::config(&roots)
             .max_idle_connections_per_host(10)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(IDLE_TIMEOUT))
