@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use novacron_api::operation::{OperationStatus, OperationView};
+use novacron_api::operation::{OperationRef, OperationStatus, OperationView};
 use novacron_client::{ApiRequest, Client, JsonResponse, RawResponse};
+use novacron_protocol::Timestamp;
 use serde_json::Value;
 
+use crate::clock;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
+use crate::output::age;
 use crate::output::progress::Progress;
 
 /// The `--detach` option of commands that start an operation.
@@ -84,7 +87,33 @@ pub(crate) fn ensure_done(view: &OperationView) -> CliResult {
 /// Long polls until the operation has ended.
 pub(crate) fn until_end(
     client: &Client,
+    operation: JsonResponse<OperationView>,
+) -> CliResult<JsonResponse<OperationView>> {
+    until(client, operation, |_| false)
+}
+
+/// Waits for the operation that a view names, and fails unless it succeeds.
+pub(crate) fn until_done(client: &Client, operation: Option<&OperationRef>) -> CliResult {
+    ensure_done(&until_end(client, fetch(client, operation)?)?.view)
+}
+
+/// Reads the operation that a view names.
+pub(crate) fn fetch(
+    client: &Client,
+    operation: Option<&OperationRef>,
+) -> CliResult<JsonResponse<OperationView>> {
+    let missing = || {
+        CliError::new("the request was accepted, but the cluster names no operation to wait for")
+            .hint("use the CLI of the cluster's release")
+    };
+    Ok(client.get(&format!("/operations/{}", operation.ok_or_else(missing)?.id))?)
+}
+
+/// Long polls until the operation has ended, or `is_held` says that it waits for the user.
+pub(crate) fn until(
+    client: &Client,
     mut operation: JsonResponse<OperationView>,
+    is_held: impl Fn(&OperationView) -> bool,
 ) -> CliResult<JsonResponse<OperationView>> {
     let id = operation.view.meta.id;
     let _hint = InterruptHint::set(format!(
@@ -94,14 +123,22 @@ pub(crate) fn until_end(
     let progress = Progress::start();
     // The progress line can show why the operation is still running. Leave that text empty during
     // the first poll, because most operations finish before the poll returns.
-    let mut waits_for = String::new();
-    while operation.view.status == OperationStatus::Running {
-        progress.set(title(&operation.view), waits_for);
+    let mut detail = String::new();
+    while operation.view.status == OperationStatus::Running && !is_held(&operation.view) {
+        progress.set(title(&operation.view), detail);
         let target = format!("/operations/{id}?wait_ms={}", POLL_WAIT.as_millis());
         operation = client.execute(&ApiRequest::get(&target).extend_timeout(POLL_WAIT))?.json()?;
-        waits_for = operation.view.reason.clone().unwrap_or_default();
+        let parts = [progress_text(&operation.view, clock::wall()), operation.view.reason.clone()];
+        detail = parts.into_iter().flatten().collect::<Vec<_>>().join("; ");
     }
     Ok(operation)
+}
+
+/// Describes how far a running operation is, as in `copying, 40 %, 3m left`.
+pub(crate) fn progress_text(view: &OperationView, now: Timestamp) -> Option<String> {
+    let percent = view.percent.map(|percent| format!(", {percent} %")).unwrap_or_default();
+    let left = view.estimated_end.map(|end| format!(", {} left", age::until(end, now)));
+    Some(format!("{}{percent}{}", view.phase.as_ref()?, left.unwrap_or_default()))
 }
 
 /// Returns the operation that a request started, or `None` if it has no operation to wait for.

@@ -10,6 +10,7 @@ pub mod rebalance;
 pub mod resync;
 pub mod schedule;
 pub mod upgrade;
+pub mod volume_move;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -11,6 +11,9 @@ use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::{resolve, wait};
 
+/// Length of the milliseconds at the start of a version 7 UUID.
+const TIMESTAMP_LEN: usize = 13;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperationCommand {
     /// List operations, newest first
@@ -31,7 +34,7 @@ pub(crate) enum OperationCommand {
         /// ID or ID prefix of the operation
         operation: String,
     },
-    /// Cancel an operation without undoing its completed steps
+    /// Cancel an operation; `operation show` describes the effect
     Cancel {
         /// ID or ID prefix of the operation
         operation: String,
@@ -84,13 +87,17 @@ fn subject(operation: &OperationView) -> &str {
 }
 
 fn list(invocation: &Invocation, operations: &[OperationView]) -> String {
-    let mut table = Table::new(&["ID", "KIND", "SUBJECT", "STATUS", "BY", ">AGE", "REASON"]);
+    let mut table =
+        Table::new(&["ID", "KIND", "SUBJECT", "STATUS", "PROGRESS", "BY", ">AGE", "REASON"]);
     for (operation, id) in resolve::with_short_ids(operations, |operation| operation.meta.id) {
+        // The list may omit other operations of the same minute, so show the id's whole timestamp.
+        let id = operation.meta.id.to_string()[..id.len().max(TIMESTAMP_LEN)].to_owned();
         table.row(vec![
             Cell::new(id),
             Cell::new(&operation.kind),
             Cell::new(subject(operation)),
             Cell::toned(operation.status, tone(operation.status)),
+            Cell::or_dash(wait::progress_text(operation, invocation.now)),
             Cell::new(&operation.actor),
             Cell::new(age::since(operation.meta.created_at, invocation.now)),
             Cell::or_dash(operation.reason.as_ref()),
@@ -109,6 +116,10 @@ fn show(invocation: &Invocation, operation: &OperationView) -> String {
         .push("reason", Cell::or_dash(operation.reason.as_ref()))
         .push("by", Cell::new(&operation.actor))
         .push("created", Cell::new(operation.meta.created_at));
+    if let Some(progress) = wait::progress_text(operation, invocation.now) {
+        let cancel = operation.cancel.as_ref().map_or("not possible", |cancel| &cancel.effect);
+        fields.push("progress", Cell::new(progress)).push("cancel", Cell::new(cancel));
+    }
     match operation.finished_at {
         Some(at) => fields.push("finished", Cell::new(at)),
         None => fields.push("deadline", Cell::new(operation.deadline)),

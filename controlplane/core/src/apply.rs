@@ -35,6 +35,7 @@ use crate::state::State;
 
 pub use cluster::RestoreParams;
 pub use member::RaftConfiguration;
+pub use operation::{CancelEffect, OperationStep};
 
 /// Maximum validity of a host or member certificate.
 pub const CERTIFICATE_TTL_MAX: Millis = Millis(366 * 24 * 3600 * 1000);
@@ -139,11 +140,18 @@ impl Transaction<'_> {
             Command::Image(ImageCommand::AddHolder { image, member }) => {
                 self.add_image_holder(*image, *member)
             }
-            Command::Operation(OperationCommand::Cancel { operation }) => {
-                self.cancel_operation(*operation)
-            }
-            Command::Operation(OperationCommand::Expire { operations }) => {
-                self.expire_operations(operations)
+            Command::Operation(command) => self.execute_operation(command),
+        }
+    }
+
+    fn execute_operation(&mut self, command: &OperationCommand) -> ApplyResult {
+        use OperationCommand as C;
+        match command {
+            C::Cancel { operation } => self.cancel_operation(*operation),
+            C::Expire { operations } => self.expire_operations(operations),
+            C::MoveVolume { volume, host, to } => self.move_volume(*volume, *host, to.as_ref()),
+            C::EndVolumeMove { operation, failure } => {
+                Ok(self.end_volume_move(*operation, failure.as_ref()))
             }
         }
     }

@@ -27,7 +27,9 @@ mod vm;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::{ByteCount, ImageId, Labels, LogIndex, MemberId, Name, OperationId};
+use novacron_protocol::{
+    ByteCount, HostId, ImageId, Labels, LogIndex, MemberId, Name, OperationId, VolumeId,
+};
 use serde::{Deserialize, Serialize};
 
 pub use self::alert::AlertCommand;
@@ -198,9 +200,12 @@ impl Command {
                 Version::FIRST
             }
             Self::Image(ImageCommand::Import(_) | ImageCommand::AddHolder { .. })
-            | Self::Operation(OperationCommand::Cancel { .. } | OperationCommand::Expire { .. }) => {
-                Version::FIRST
-            }
+            | Self::Operation(
+                OperationCommand::Cancel { .. }
+                | OperationCommand::Expire { .. }
+                | OperationCommand::MoveVolume { .. }
+                | OperationCommand::EndVolumeMove { .. },
+            ) => Version::FIRST,
         }
     }
 }
@@ -249,4 +254,8 @@ pub enum OperationCommand {
     Cancel { operation: OperationId },
     /// Fails each listed operation whose deadline has passed.
     Expire { operations: Vec<OperationId> },
+    /// Has `host` move a detached volume to the pool `to`, unless that move is running.
+    MoveVolume { volume: VolumeId, host: HostId, to: Option<Name> },
+    /// Records the host's answer to the move of a volume.
+    EndVolumeMove { operation: OperationId, failure: Option<String> },
 }

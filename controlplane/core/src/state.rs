@@ -63,7 +63,7 @@ use crate::resources::identity::secret::DataKey;
 use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
 use crate::resources::network::managed::NetworkLedger;
-use crate::resources::operation::{Operation, OperationKey, OperationSubject};
+use crate::resources::operation::{Operation, OperationKey, OperationSubject, VolumeMove};
 use crate::resources::restore::RestoreInfo;
 use crate::resources::scheduling::rebalance::RebalancerState;
 use crate::resources::scheduling::reserve::FailoverReserve;
@@ -346,6 +346,18 @@ impl State {
 
     pub(crate) fn open_operation_on(&self, subject: OperationSubject) -> Option<&Operation> {
         self.resources.operations.with_key(&OperationKey::OpenOn(subject)).next()
+    }
+
+    /// The newest operation on the upgrade, the CA, the rebalancer, or a drill, recovery plan or volume.
+    pub fn latest_operation_on(&self, subject: OperationSubject) -> Option<&Operation> {
+        self.resources.operations.with_key(&OperationKey::On(subject)).last()
+    }
+
+    /// The running move of a volume that is not in its new pool yet.
+    pub fn volume_move(&self, id: VolumeId) -> Option<&VolumeMove> {
+        let operation = self.open_operation_on(OperationSubject::Volume(id))?;
+        let pool = self.volume(id).map(|(_, volume)| &volume.pool);
+        operation.status.volume_move.as_deref().filter(|moving| pool != Some(&moving.to))
     }
 
     /// The retained finished operations, in the order in which they finished.

@@ -55,6 +55,7 @@ use crate::tasks::rebalance::RebalanceService;
 use crate::tasks::resync::HostResyncer;
 use crate::tasks::schedule::ClusterActions;
 use crate::tasks::upgrade::UpgradeService;
+use crate::tasks::volume_move::VolumeMover;
 use crate::telemetry::Telemetry;
 use crate::telemetry::alert::AlertSender;
 use crate::telemetry::export::{ExportError, Exporter};
@@ -280,6 +281,11 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     };
     tokio::spawn(tasks.clone().run(resyncer));
+    tokio::spawn(tasks.clone().run(VolumeMover {
+        cluster: cluster.clone(),
+        peers: peers.clone(),
+        clock,
+    }));
     let installer = TrustInstaller {
         authority: authority.clone(),
         identity: Arc::clone(&identity),

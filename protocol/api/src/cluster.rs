@@ -10,6 +10,7 @@ use novacron_protocol::{ClusterId, LogIndex, Millis, Name, ObjectId, Term, UtcTi
 use serde::{Deserialize, Serialize};
 
 use crate::member::MemberRef;
+use crate::operation::OperationRef;
 use crate::resource::ResourceMeta;
 
 /// Response to `GET /cluster`.
@@ -105,4 +106,7 @@ impl DrillView {
 pub struct UpgradeView {
     /// The current or latest upgrade; `null` if there has been none.
     pub upgrade: Option<Upgrade>,
+    /// The running or latest operation: an upgrade, a rollback or a rolling reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationRef>,
 }

@@ -25,9 +25,31 @@ pub struct OperationView {
     /// warning, such as that the guest had to be forced off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// What a running operation is doing, in one word, such as `copying`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub phase: Option<String>,
+    /// The completed share of a running operation, 0 to 100, if its work can be measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub percent: Option<u8>,
+    /// When a running operation ends at its pace so far, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub estimated_end: Option<UtcTime>,
+    /// What cancelling would do. Absent if the operation cannot be cancelled now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cancel: Option<CancelView>,
     /// Time at which the operation fails if it is still running.
     pub deadline: UtcTime,
     pub finished_at: Option<UtcTime>,
+}
+
+/// The effect of cancelling an operation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CancelView {
+    /// One or two sentences for a user who is about to cancel.
+    pub effect: String,
+    /// Whether a VM is deleted that its guest may have written to.
+    pub deletes_vm: bool,
 }
 
 /// Reference to an operation by id and kind.
@@ -42,7 +64,8 @@ pub struct OperationRef {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubjectView {
-    /// Object kind: `vm`, `image` or `host`.
+    /// Object kind: `vm`, `image`, `host`, `volume`, `backup`, `repository`, `recovery-plan`,
+    /// `drill` or `cluster`.
     pub kind: String,
     pub id: String,
     /// Object name; `null` once the object is deleted.

@@ -3,6 +3,7 @@
 use novacron_protocol::{ByteCount, HostRef, Labels, Name, VmRef, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::operation::OperationRef;
 use crate::resource::ResourceManifest;
 
 /// A detached disk on a host or in a shared pool.
@@ -22,6 +23,9 @@ pub struct VolumeView {
     /// The VM whose spec refers to this volume, if any. The volume is attached when that VM next
     /// starts.
     pub vm: Option<VmRef>,
+    /// The running or latest move to another pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationRef>,
 }
 
 /// Request body of `POST /volumes`.

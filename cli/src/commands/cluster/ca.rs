@@ -1,18 +1,13 @@
 //! `novacron cluster ca` and `novacron cluster rotate-ca`.
 
-use std::thread;
-use std::time::Duration;
-
 use novacron_api::identity::ca::{CaView, RotateCa};
 use novacron_client::JsonResponse;
-use novacron_protocol::identity::pki::CaPhase;
 
 use crate::error::CliResult;
 use crate::invocation::Invocation;
-use crate::output;
 use crate::output::table::{Cell, Fields, Tone};
+use crate::{output, wait};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of node names on one line of output.
 const NAMES_MAX: usize = 10;
 
@@ -30,16 +25,8 @@ pub(super) fn rotate(invocation: &Invocation, request: RotateCa, detach: bool) -
     if detach {
         return print(invocation, &ca);
     }
-    let (finished, mut shown) = ((ca.view.generation, CaPhase::Stable), String::new());
-    while (ca.view.generation, ca.view.phase) < finished {
-        let line = format!("{} phase: waiting for {}", ca.view.phase, names(&ca.view.waiting_for));
-        if line != shown && !ca.view.waiting_for.is_empty() {
-            output::note(&line);
-            shown = line;
-        }
-        thread::sleep(POLL_INTERVAL);
-        ca = client.get("/cluster/ca")?;
-    }
+    wait::until_done(client, ca.view.operation.as_ref())?;
+    ca = client.get("/cluster/ca")?;
     // Only warn, because an error would invite a second rotation.
     if let Err(error) = invocation.save_ca(&ca.view.ca_pem) {
         output::warn([format!("the context file still trusts the old CA: {error}")]);

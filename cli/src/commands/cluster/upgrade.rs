@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use novacron_api::cluster::UpgradeView;
+use novacron_api::operation::OperationView;
 use novacron_archive::ImageInclusion;
 use novacron_client::JsonResponse;
 use novacron_protocol::cluster::upgrade::{
@@ -17,14 +17,11 @@ use novacron_protocol::{ImageId, Labels, Millis, Name};
 use super::backup::{self, BackupArgs};
 use crate::commands::image::{self, SourceFile, SourceRole, StoredImage};
 use crate::error::{CliError, CliResult};
-use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
+use crate::output::age;
 use crate::output::progress::Progress;
 use crate::output::table::{Cell, Fields, Table, Tone};
-use crate::output::{self, age};
 use crate::wait;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
@@ -250,38 +247,27 @@ fn upload(invocation: &Invocation, path: PathBuf) -> CliResult<ImageId> {
     Ok(prepared.id)
 }
 
-/// Prints each change until the upgrade needs an operator or has ended. Fails if the upgrade did;
-/// with `wants_rollback`, only if a node could not be rolled back.
+/// Waits until the upgrade needs an operator or has ended. Fails if the upgrade did; with
+/// `wants_rollback`, only if a node could not be rolled back.
 fn follow(invocation: &Invocation, wants_rollback: bool) -> CliResult {
-    let _hint = InterruptHint::with_cleanup(
-        "the upgrade continues; follow it with `novacron upgrade status --wait`",
-        Box::new(|| ()),
-    );
-    let mut printed = String::new();
-    loop {
-        let response = invocation.client()?.get::<UpgradeView>("/upgrade")?;
-        let Some(upgrade) = &response.view.upgrade else { return show(invocation, &response) };
-        let is_held = upgrade.paused && upgrade.phase == UpgradePhase::Preparing;
-        if upgrade.phase.has_ended() || upgrade.phase == UpgradePhase::AwaitingFinalize || is_held {
-            show(invocation, &response)?;
-            let lost = upgrade.nodes.iter().find(|it| it.state == UpgradeNodeState::RollbackFailed);
-            return match (lost, &upgrade.failure) {
-                (Some(node), _) => Err(CliError::new(format!("cannot roll back {node}"))),
-                (None, Some(failure)) if !wants_rollback => {
-                    Err(CliError::new(format!("the upgrade failed: {failure}")))
-                }
-                _ => Ok(()),
-            };
+    let (client, mut followed) = (invocation.client()?, None);
+    let mut response = client.get::<UpgradeView>("/upgrade")?;
+    // A rollback that someone requests meanwhile is another operation.
+    while response.view.operation != followed {
+        followed.clone_from(&response.view.operation);
+        let is_paused = |view: &OperationView| view.phase.as_deref() == Some("paused");
+        wait::until(client, wait::fetch(client, followed.as_ref())?, is_paused)?;
+        response = client.get("/upgrade")?;
+    }
+    show(invocation, &response)?;
+    let Some(upgrade) = &response.view.upgrade else { return Ok(()) };
+    let lost = upgrade.nodes.iter().find(|it| it.state == UpgradeNodeState::RollbackFailed);
+    match (lost, &upgrade.failure) {
+        (Some(node), _) => Err(CliError::new(format!("cannot roll back {node}"))),
+        (None, Some(failure)) if !wants_rollback => {
+            Err(CliError::new(format!("the upgrade failed: {failure}")))
         }
-        let mut line = phase_text(upgrade);
-        if let Some(text) = &upgrade.waiting_for {
-            line = format!("{line}; waiting for {text}");
-        }
-        if line != printed {
-            output::note(&line);
-            printed = line;
-        }
-        std::thread::sleep(POLL_INTERVAL);
+        _ => Ok(()),
     }
 }
 

@@ -1,29 +1,21 @@
 //! `novacron recovery`: replicates VMs to a peer cluster, and fails them over and back.
 
-use std::thread;
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 use novacron_api::federation::recovery::{
     RecoveryFailover, RecoveryPlanView, RecoveryRole, RecoveryTest,
 };
 use novacron_client::{ApiRequest, Client, JsonResponse};
 use novacron_protocol::federation::recovery::{RecoveryPlanSpec, RecoveryState, RecoveryStep};
-use novacron_protocol::vm::VmStatus;
 use novacron_protocol::{Millis, Name};
 use serde_json::json;
 
 use super::migrate::MappingArgs;
 use crate::commands::resource;
 use crate::error::{CliError, CliResult};
-use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
-use crate::output::progress::Progress;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::output::{self, age};
-use crate::resolve;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::{resolve, wait};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RecoveryCommand {
@@ -135,11 +127,11 @@ pub(crate) fn run(invocation: &Invocation, command: RecoveryCommand) -> CliResul
         RecoveryCommand::Edit { plan, settings } => set(client, &find(&plan)?, settings)?,
         RecoveryCommand::Sync { plan, wait } => {
             let plan = client.post_empty(&action(&plan, "sync")?)?;
-            wait.until(client, plan, |plan| Ok(plan.state == RecoveryState::Ready))?
+            wait.until_done(client, plan)?
         }
         RecoveryCommand::Test { plan, network, wait } => {
             let plan = client.post(&action(&plan, "test")?, &RecoveryTest { network })?;
-            wait.until(client, plan, |plan| has_started(plan, true))?
+            wait.until_done(client, plan)?
         }
         RecoveryCommand::EndTest(plan) => client.post_empty(&action(&plan, "end-test")?)?,
         RecoveryCommand::Cancel(plan) => client.post_empty(&action(&plan, "cancel")?)?,
@@ -195,54 +187,17 @@ fn fail_over(invocation: &Invocation, args: &FailoverArgs, name: &str) -> CliRes
         }));
         output::warn([format!("cluster {peer} stops its copies only once it is reachable again")]);
     }
-    // The standby cluster learns a moment later that the owner has begun.
-    let mut has_begun = false;
-    args.wait.until(client, plan, |plan| {
-        if plan.epoch > before.view.epoch {
-            return has_started(plan, plan.role == RecoveryRole::Owner);
-        }
-        let is_running = matches!(plan.state, RecoveryState::Stopping | RecoveryState::FinalSync);
-        if has_begun && !is_running {
-            return Err(CliError::new(format!("the {name} was cancelled")));
-        }
-        has_begun |= is_running;
-        Ok(false)
-    })
-}
-
-/// Whether the plan has finished starting VMs. If they start in this cluster, fails if one of them
-/// is missing or did not start.
-fn has_started(plan: &RecoveryPlanView, is_here: bool) -> CliResult<bool> {
-    if plan.state == RecoveryState::Starting {
-        return Ok(false);
-    }
-    let is_down = |state| matches!(state, None | Some(VmStatus::Pending | VmStatus::Failed));
-    match plan.vms.iter().find(|vm| is_here && is_down(vm.state)) {
-        Some(vm) => Err(CliError::new(format!("VM {} did not start", vm.name))
-            .hint(plan.problem.as_deref().unwrap_or("`novacron event list` shows the cause"))),
-        None => Ok(true),
-    }
+    args.wait.until_done(client, plan)
 }
 
 impl WaitArg {
-    /// Polls `plan` until `is_done`, unless the user chose not to wait.
-    fn until(
-        &self,
-        client: &Client,
-        mut plan: PlanResponse,
-        mut is_done: impl FnMut(&RecoveryPlanView) -> CliResult<bool>,
-    ) -> CliResult<PlanResponse> {
-        let name = &plan.view.meta.name;
-        let _hint =
-            InterruptHint::set(format!("the plan continues; see `novacron recovery show {name}`"));
-        let progress = Progress::start();
-        while !self.detach && !is_done(&plan.view)? {
-            progress
-                .set(plan.view.state.to_string(), plan.view.problem.clone().unwrap_or_default());
-            thread::sleep(POLL_INTERVAL);
-            plan = client.get(&path(&plan))?;
+    /// Waits for the operation of `plan` and reads the plan again, unless the user chose not to wait.
+    fn until_done(&self, client: &Client, plan: PlanResponse) -> CliResult<PlanResponse> {
+        if self.detach {
+            return Ok(plan);
         }
-        Ok(plan)
+        wait::until_done(client, plan.view.operation.as_ref())?;
+        Ok(client.get(&path(&plan))?)
     }
 }
 

@@ -1,7 +1,5 @@
 //! `novacron rebalance`: configures the rebalancer, and shows and applies its plans.
 
-use std::time::Duration;
-
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use novacron_api::scheduling::rebalance::{ApplyRebalance, RebalancerView};
@@ -14,8 +12,7 @@ use novacron_protocol::{Bitrate, ByteCount, Millis};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::wait;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RebalanceCommand {
@@ -139,18 +136,17 @@ fn apply(invocation: &Invocation, detach: bool) -> CliResult {
         return Ok(());
     }
     let request = ApplyRebalance { moves: Some(plan.reviewed()) };
-    let mut view = client.post::<RebalancerView>("/rebalancer/apply", &request)?.view;
+    let view = client.post::<RebalancerView>("/rebalancer/apply", &request)?.view;
     if detach {
         return Ok(());
     }
-    while !view.started.is_empty() || !view.queued.is_empty() {
-        std::thread::sleep(POLL_INTERVAL);
-        view = client.get("/rebalancer")?.view;
-    }
-    match view.stopped_because {
+    let ended = wait::until_end(client, wait::fetch(client, view.operation.as_ref())?)?;
+    // The operation omits the cause, which can name a VM of any project.
+    let after = client.get::<RebalancerView>("/rebalancer")?.view;
+    match after.stopped_because.filter(|_| after.operation == view.operation) {
         Some(reason) => Err(CliError::new(format!("cannot finish the plan: {reason}"))
             .hint("see the result of each migration with `novacron operation list`")),
-        None => Ok(()),
+        None => wait::ensure_done(&ended.view),
     }
 }
 

@@ -1,20 +1,16 @@
 //! `novacron volume move`, and the destination argument that it shares with `vm migrate`.
 
 use std::str::FromStr;
-use std::thread;
-use std::time::Duration;
 
 use novacron_api::vm::{VmAccepted, VmView};
 use novacron_api::volume::{MoveVolume, VolumeView};
-use novacron_client::{ApiRequest, JsonResponse};
+use novacron_client::JsonResponse;
 use novacron_protocol::Name;
 use novacron_protocol::storage::disk_move::MoveDisks;
 
 use crate::error::CliResult;
 use crate::invocation::Invocation;
 use crate::{resolve, wait};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The name of a pool, or `None` for a host's default location, which is written as `-`.
 #[derive(Debug, Clone)]
@@ -38,10 +34,12 @@ pub(crate) struct MoveVolumeArgs {
     /// Copy a detached volume out of a shared pool on this host [default: the pool's manager]
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
+    #[command(flatten)]
+    detach: wait::Detach,
 }
 
 pub(super) fn run(invocation: &Invocation, args: MoveVolumeArgs) -> CliResult {
-    let MoveVolumeArgs { volume, pool: DestinationPool(pool), host } = args;
+    let MoveVolumeArgs { volume, pool: DestinationPool(pool), host, detach } = args;
     let client = invocation.client()?;
     let place = pool.as_ref().map_or("the default location".to_owned(), |it| format!("pool {it}"));
     let render = || Ok(format!("volume {volume} is in {place}\n"));
@@ -50,19 +48,17 @@ pub(super) fn run(invocation: &Invocation, args: MoveVolumeArgs) -> CliResult {
         let accepted: JsonResponse<VmAccepted> =
             client.post(&format!("/vms/{vm}/move-disks"), &MoveDisks { pool, disk: Some(disk) })?;
         let started = wait::operation_of(&accepted.value, accepted.view.operation);
-        let ended = wait::until_end(client, started)?;
-        wait::ensure_done(&ended.view)?;
-        return invocation.output.show(&ended.value, render);
+        return wait::wait_or_detach(invocation, started, detach, |_| render());
     }
     let id = resolve::find::<VolumeView>(client, &volume)?.view.id;
     let host = host.map(|host| resolve::host_reference(client, &host)).transpose()?;
-    let body = MoveVolume { pool, host };
-    let request = ApiRequest::post_json(&format!("/volumes/{id}/move"), &body);
-    loop {
-        let moved: JsonResponse<VolumeView> = client.execute(&request)?.json()?;
-        if moved.view.spec.pool == body.pool {
-            return invocation.output.show(&moved.value, render);
+    let moving: JsonResponse<VolumeView> =
+        client.post(&format!("/volumes/{id}/move"), &MoveVolume { pool: pool.clone(), host })?;
+    if moving.view.spec.pool != pool {
+        if let Some(operation) = moving.view.operation.as_ref().filter(|_| detach.is_set()) {
+            return invocation.output.print(&moving.value, format!("{}\n", operation.id));
         }
-        thread::sleep(POLL_INTERVAL);
+        wait::until_done(client, moving.view.operation.as_ref())?;
     }
+    invocation.output.show(&client.get::<VolumeView>(&format!("/volumes/{id}"))?.value, render)
 }

@@ -1,24 +1,28 @@
 //! Starts and ends operations. An operation tracks a long-running request, such as creating or
 //! migrating a VM. Each operation ends exactly once.
 
+mod step;
+
 use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
-use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{OneShotKind, StopMode, TargetState};
 use novacron_protocol::{OperationId, VmId};
+use uuid::Builder;
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
-use crate::constraints::{self, drain};
+use crate::command::{RebalanceCommand, UpgradeCommand};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::federation::recovery::RecoveryCommand;
 use crate::resources::operation::{
-    Operation, OperationKey, OperationKind, OperationProgress, OperationSpec, OperationStatus,
+    OperationKey, OperationKind, OperationProgress, OperationSpec, OperationStatus,
     OperationSubject,
 };
-use crate::resources::vm::ObservedState;
-use crate::state::State;
 use crate::store::{Manifest, default_project};
+
+pub use self::step::{CancelEffect, OperationStep};
 
 impl Lifecycle for OperationSpec {
     const UNSUPPORTED: Option<&str> =
@@ -46,6 +50,37 @@ impl Transaction<'_> {
         }
         self.insert_operation(id, kind, subject);
         Ok(())
+    }
+
+    /// Starts the operation of a procedure that has its own state machine, such as an upgrade, and
+    /// cancels the previous one on `subject`. The id is derived from the log entry.
+    pub(crate) fn begin_procedure(
+        &mut self,
+        kind: OperationKind,
+        subject: OperationSubject,
+    ) -> Option<OperationId> {
+        if self.is_from_0_2 {
+            return None;
+        }
+        // Ids sort by time and then by log index. The UUID's version overwrites earlier bytes.
+        let mut counter = [0; 10];
+        counter[3..9].copy_from_slice(&self.applied.0.to_be_bytes()[2..]);
+        let ids = (0..=u8::MAX).map(|ordinal| {
+            counter[9] = ordinal;
+            OperationId::from_uuid(
+                Builder::from_unix_timestamp_millis(self.clock.0, &counter).into_uuid(),
+            )
+        });
+        let id = { ids }.find(|id| self.operation(*id).is_none())?;
+        let reason = format!("superseded by {kind} {id}");
+        self.end_operation_on(subject, OperationStatus::Cancelled { reason });
+        self.insert_operation(id, kind, subject);
+        Some(id)
+    }
+
+    /// The status of an operation that the actor of this command cancels.
+    pub(crate) fn cancelled(&self) -> OperationStatus {
+        OperationStatus::Cancelled { reason: format!("cancelled by {}", self.actor) }
     }
 
     /// Records an operation that had nothing to do, and leaves the open one on `subject` alone.
@@ -82,7 +117,11 @@ impl Transaction<'_> {
             OperationSubject::Vm(vm) => self.project_of(ResourceId::Vm(vm)).cloned(),
             OperationSubject::Backup(id) => self.project_of(ResourceId::Backup(id)).cloned(),
             OperationSubject::Image(image) => self.project_of(ResourceId::Image(image)).cloned(),
-            OperationSubject::Host(_) | OperationSubject::Repository(_) => Some(default_project()),
+            OperationSubject::RecoveryPlan(id) => {
+                self.project_of(ResourceId::RecoveryPlan(id)).cloned()
+            }
+            OperationSubject::Volume(_) => None,
+            _ => Some(default_project()),
         };
         // A VM or image that is being created is not stored yet.
         let project = project.unwrap_or_else(|| self.target_project());
@@ -117,7 +156,8 @@ impl Transaction<'_> {
             self.drop_action(vm);
         }
         self.events.count_operation(kind, &status);
-        let finished = OperationProgress { state: status, finished_at: Some(self.clock), warning };
+        let finished_at = Some(self.clock);
+        let finished = OperationProgress { state: status, finished_at, warning, volume_move: None };
         self.modify::<OperationSpec, _>(id, |_, progress| *progress = finished);
         self.emit(EventKind::OperationEnded, ResourceId::Operation(id), message);
         self.prune_operations();
@@ -138,65 +178,55 @@ impl Transaction<'_> {
         self.touch(id);
     }
 
-    /// Cancels a running operation. A migration or drain stops, a VM being created or cloned is
-    /// deleted, and a VM being started returns to its previous power state. Other operations cannot
-    /// be cancelled.
+    /// Cancels a running operation, with the effect that [`crate::State::cancel_effect`] describes.
     pub(crate) fn cancel_operation(&mut self, id: OperationId) -> ApplyResult {
+        use OperationSubject as Subject;
         let operation = self.resources.operations.require(id)?;
-        if !operation.is_open() {
-            return Err(conflict!("the operation has ended: {}", operation.status.state));
-        }
+        self.cancel_effect(operation)?;
         let OperationSpec { kind, subject, previous_target, .. } = operation.spec;
-        let reason = format!("cancelled by {}", self.actor);
-        if let (OperationKind::MigrateVm, OperationSubject::Vm(vm)) = (kind, subject) {
-            if !self.vm(vm).is_some_and(|vm| vm.is_transferring() || vm.can_cancel_move()) {
-                return Err(conflict!(
-                    "cannot cancel the migration: the switchover has happened; migrate the VM \
-                     back instead",
-                ));
+        let (reason, cancelled) = (format!("cancelled by {}", self.actor), self.cancelled());
+        match (kind, subject) {
+            (OperationKind::MigrateVm, Subject::Vm(vm)) => {
+                self.stop_drain_for(vm, &format!("had its migration {reason}"));
+                self.cancel_migration(vm);
+                self.end_operation(id, cancelled);
+                self.cancel_move(vm, &reason);
             }
-            self.stop_drain_for(vm, &format!("had its migration {reason}"));
-            self.cancel_migration(vm);
-            self.end_operation(id, OperationStatus::Cancelled { reason: reason.clone() });
-            self.cancel_move(vm, &reason);
-            return Ok(Outcome::Done);
-        }
-        if let (OperationKind::MoveDisks, OperationSubject::Vm(vm)) = (kind, subject) {
-            self.cancel_disk_move(vm);
-            self.end_operation(id, OperationStatus::Cancelled { reason });
-            return Ok(Outcome::Done);
-        }
-        if let (OperationKind::CreateBackup, OperationSubject::Backup(backup)) = (kind, subject) {
-            self.cancel_backup(backup, reason);
-            return Ok(Outcome::Done);
-        }
-        if let OperationSubject::Repository(_) = subject {
-            self.end_operation(id, OperationStatus::Cancelled { reason });
-            return Ok(Outcome::Done);
-        }
-        if let OperationSubject::Host(host) = subject {
-            self.cancel_drain(host, reason);
-            return Ok(Outcome::Done);
-        }
-        let (vm, target, stop_mode) = match (kind, subject, previous_target) {
-            (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
-                self.resources.vms.require(vm)?.check_deletable()?;
-                self.keep_unreported_writes(vm);
-                (vm, TargetState::Absent, StopMode::Force)
+            (OperationKind::MoveDisks, Subject::Vm(vm)) => {
+                self.cancel_disk_move(vm);
+                self.end_operation(id, cancelled);
             }
-            (OperationKind::RestoreVm | OperationKind::TestBackup, OperationSubject::Vm(vm), _) => {
+            (OperationKind::RestoreVm | OperationKind::TestBackup, Subject::Vm(vm)) => {
                 return self.cancel_restore(vm, reason);
             }
-            (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
-                (vm, before, StopMode::Graceful)
+            (_, Subject::Vm(vm)) => {
+                let before = previous_target.filter(|_| kind == OperationKind::StartVm);
+                if before.is_none() {
+                    self.keep_unreported_writes(vm);
+                }
+                self.update_vm(vm, |status| status.action = None);
+                self.end_operation(id, cancelled);
+                match before {
+                    Some(before) => self.retarget(vm, before, StopMode::Graceful),
+                    None => self.retarget(vm, TargetState::Absent, StopMode::Force),
+                }
             }
-            _ => {
-                return Err(conflict!("{kind} cannot be cancelled; wait for it to finish"));
+            (_, Subject::Backup(backup)) => self.cancel_backup(backup, reason),
+            (_, Subject::Host(host)) => self.cancel_drain(host, reason),
+            (_, Subject::Upgrade) => return self.execute_upgrade(&UpgradeCommand::RollBack),
+            (_, Subject::Rebalancer) => return self.execute_rebalance(&RebalanceCommand::Cancel),
+            (_, Subject::Drill(drill)) => self.abort_drill(drill, reason),
+            (OperationKind::TestFailover, Subject::RecoveryPlan(plan)) => {
+                return self.execute_recovery(&RecoveryCommand::EndTest { plan });
             }
-        };
-        self.update_vm(vm, |status| status.action = None);
-        self.end_operation(id, OperationStatus::Cancelled { reason });
-        self.retarget(vm, target, stop_mode);
+            (_, Subject::RecoveryPlan(plan)) => {
+                return self.execute_recovery(&RecoveryCommand::Cancel { plan });
+            }
+            (_, Subject::Volume(_)) => self.cancel_volume_move(id),
+            (_, Subject::Repository(_) | Subject::Image(_) | Subject::Authority) => {
+                self.end_operation(id, cancelled);
+            }
+        }
         Ok(Outcome::Done)
     }
 
@@ -206,7 +236,7 @@ impl Transaction<'_> {
         for id in operations {
             let Some(operation) = self.operation(*id) else { continue };
             if operation.is_open() && operation.spec.deadline <= self.clock {
-                let reason = format!("timed out: {}", self.waits_for(operation));
+                let reason = format!("timed out: {}", self.operation_step(operation).detail);
                 let (kind, subject) = (operation.spec.kind, operation.spec.subject);
                 match (kind, subject) {
                     (kind, OperationSubject::Vm(vm)) if kind.is_migration() => {
@@ -273,79 +303,5 @@ impl Transaction<'_> {
 
     fn open_operation_count(&self) -> usize {
         self.resources.operations.ids_with_key(&OperationKey::Open).len()
-    }
-}
-
-impl State {
-    /// Describes for users why an open operation has not finished.
-    pub fn waits_for(&self, operation: &Operation) -> String {
-        let vm = match operation.spec.subject {
-            OperationSubject::Backup(backup) => return self.backup_waits_for(backup),
-            OperationSubject::Repository(id) => {
-                let running = self.maintenance_queue(id).next();
-                return running
-                    .map(|it| format!("task {} is running", it.task))
-                    .unwrap_or_default();
-            }
-            OperationSubject::Image(_) => {
-                return "the image is being replicated to the members".to_owned();
-            }
-            OperationSubject::Host(host) => {
-                let host = self.host(host);
-                return host.map_or("the host is gone".to_owned(), |it| drain::progress(self, it));
-            }
-            OperationSubject::Vm(vm) => match self.vm(vm) {
-                Some(vm) => vm,
-                None => return "the VM is gone".to_owned(),
-            },
-        };
-        let Some(host) = self.host_of(vm) else {
-            if let Some(victim) = self.victims_of(vm.meta.id).next() {
-                return format!("{victim} is being preempted to make room");
-            }
-            return match constraints::is_possible(self, vm) {
-                true => "a host is being chosen".to_owned(),
-                false => {
-                    format!("no host can take the VM yet: {}", constraints::why_unplaced(self, vm))
-                }
-            };
-        };
-        if let Some(migration) = vm.status.migration.as_ref().filter(|_| vm.is_transferring()) {
-            let to = self.host_name(Some(migration.peer));
-            return format!("the VM is migrating from {host} to host {to}");
-        }
-        if let Some(moving) = &vm.status.cluster_move {
-            let problem = self.cluster_migration_view(vm).and_then(|view| view.problem);
-            let phase = moving.phase.kind();
-            return problem.unwrap_or_else(|| format!("the VM is {} ({phase})", moving.describe()));
-        }
-        if let Some(queue) = vm.status.disk_move.as_ref().filter(|_| host.is_connected()) {
-            return format!("{host} is moving {}", queue.describe());
-        }
-        if let Some(progress) = self.restore_progress(vm)
-            && self.is_connected(host.meta.id)
-            && (operation.spec.kind == OperationKind::RestoreVm || progress.error.is_some())
-        {
-            return format!("on {host}: {progress}");
-        }
-        match self.observed(vm) {
-            ObservedState::Unknown { .. } => {
-                format!("{host} is {}", host.status.connectivity)
-            }
-            ObservedState::Known { state: VmState::Preparing, reason, .. }
-                if vm.source().is_some() && reason.is_empty() =>
-            {
-                format!("its disks are being copied on {host}")
-            }
-            ObservedState::Known { state, reason, .. } if reason.is_empty() => {
-                format!("the VM is {state} on {host}")
-            }
-            ObservedState::Known { state, reason, .. } => {
-                format!("the VM is {state} on {host}: {reason}")
-            }
-            ObservedState::Absent => {
-                format!("{host} has not reported the VM yet")
-            }
-        }
     }
 }

@@ -223,6 +223,9 @@ pub struct Drain {
     /// Maximum number of concurrent migrations. With 0, the limit is chosen automatically from how
     /// long migrations take.
     pub parallel: u32,
+    /// The number of VMs that the host had when the drain began.
+    #[serde(default)]
+    pub vms: usize,
     /// The first migration failure of this drain.
     pub failure: Option<String>,
 }

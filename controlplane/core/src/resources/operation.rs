@@ -1,11 +1,13 @@
 //! Operations: long-running requests with a deadline.
 
-use novacron_protocol::limits::{BOOT_TEST_TIMEOUT_MAX, OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
+use novacron_protocol::limits::{
+    BOOT_TEST_TIMEOUT_MAX, OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED, RECOVERY_PLANS_MAX,
+};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::telemetry::trace::TraceParent;
 use novacron_protocol::{
-    HostId, ImageId, LogIndex, Millis, Name, ObjectId, OperationId, Timestamp, VmId,
+    HostId, ImageId, LogIndex, Millis, Name, ObjectId, OperationId, Timestamp, VmId, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +26,9 @@ pub const DRAIN_TIMEOUT: Millis = Millis(7 * MIGRATION_TIMEOUT.0);
 
 /// Timeout for a manual backup. A VM's first backup may take days over a slow link.
 pub const BACKUP_TIMEOUT: Millis = Millis(7 * MIGRATION_TIMEOUT.0);
+
+/// Timeout for work that may wait for an operator, or for a node that is away.
+const PROCEDURE_TIMEOUT: Millis = Millis(90 * MIGRATION_TIMEOUT.0);
 
 /// A long-running request.
 pub type Operation = Object<OperationSpec>;
@@ -49,26 +54,29 @@ impl Spec for OperationSpec {
     type Status = OperationProgress;
     type Key = OperationKey;
     const NOUN: &str = "operation";
-    const LIMIT: usize = OPERATIONS_OPEN_MAX + OPERATIONS_RETAINED;
+    // Each recovery plan, the upgrade, the CA, the rebalancer and a drill may have one more.
+    const LIMIT: usize = OPERATIONS_OPEN_MAX + OPERATIONS_RETAINED + RECOVERY_PLANS_MAX + 4;
     const SINCE: Version = Version::FIRST;
     const IN_PROJECT: bool = true;
     const IS_NAMED: bool = false;
 
     fn project(operation: &Operation) -> Option<&Name> {
-        use OperationSubject::{Host, Repository};
-        let is_cluster_wide = matches!(operation.spec.subject, Host(_) | Repository(_));
-        (!is_cluster_wide).then_some(&operation.meta.project)
+        use OperationSubject::{Backup, Image, RecoveryPlan, Vm, Volume};
+        let subject = operation.spec.subject;
+        matches!(subject, Vm(_) | Image(_) | Backup(_) | RecoveryPlan(_) | Volume(_))
+            .then_some(&operation.meta.project)
     }
 
     fn keys(operation: &Operation) -> Vec<OperationKey> {
-        match operation.is_open() {
-            true => vec![
-                OperationKey::Open,
-                OperationKey::OpenOn(operation.spec.subject),
-                OperationKey::due(operation.spec.deadline),
-            ],
+        let OperationSpec { subject, deadline, .. } = operation.spec;
+        let mut keys = match operation.is_open() {
+            true => {
+                vec![OperationKey::Open, OperationKey::OpenOn(subject), OperationKey::due(deadline)]
+            }
             false => vec![OperationKey::Finished(operation.meta.generation)],
-        }
+        };
+        keys.extend(subject.shows_latest().then_some(OperationKey::On(subject)));
+        keys
     }
 }
 
@@ -79,6 +87,8 @@ pub enum OperationKey {
     Finished(LogIndex),
     Open,
     OpenOn(OperationSubject),
+    /// Indexes every operation on a subject whose view names its latest one.
+    On(OperationSubject),
     /// Indexes an open operation by the second of its deadline.
     Due(u64),
 }
@@ -97,6 +107,20 @@ pub struct OperationProgress {
     /// A harmful side effect of the operation, such as a forced stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// The move that this operation makes. Hosts own volumes, so nothing else records it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_move: Option<Box<VolumeMove>>,
+}
+
+/// The move of a detached volume between two pools. `None` is a host's default location.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeMove {
+    /// The host that copies the volume.
+    pub host: HostId,
+    pub from: Option<Name>,
+    pub to: Option<Name>,
+    /// Who has asked to stop the copy. The operation ends once the host says where the volume is.
+    pub cancelled_by: Option<Actor>,
 }
 
 /// The object that an operation acts on.
@@ -107,6 +131,22 @@ pub enum OperationSubject {
     Host(HostId),
     Backup(ObjectId),
     Repository(ObjectId),
+    Upgrade,
+    /// The cluster's certificate authority.
+    Authority,
+    Rebalancer,
+    Drill(ObjectId),
+    RecoveryPlan(ObjectId),
+    Volume(VolumeId),
+}
+
+impl OperationSubject {
+    fn shows_latest(self) -> bool {
+        !matches!(
+            self,
+            Self::Vm(_) | Self::Image(_) | Self::Host(_) | Self::Backup(_) | Self::Repository(_)
+        )
+    }
 }
 
 /// The action that an operation performs. `Display` gives its name in the API.
@@ -141,6 +181,17 @@ pub enum OperationKind {
     SyncRepository,
     BackUpControlPlane,
     MoveDisks,
+    Upgrade,
+    RebootHosts,
+    RollBackUpgrade,
+    RotateCa,
+    Rebalance,
+    RunDrill,
+    FailOver,
+    FailBack,
+    SyncReplicas,
+    TestFailover,
+    MoveVolume,
 }
 
 /// Status of an operation, in lifecycle order.
@@ -170,7 +221,15 @@ impl OperationKind {
         match self {
             Self::MigrateVm | Self::CloneVm | Self::MoveDisks => MIGRATION_TIMEOUT,
             Self::TestBackup => Millis(BOOT_TEST_TIMEOUT_MAX.0 + OPERATION_TIMEOUT.0),
-            Self::DrainHost | Self::RestoreVm => DRAIN_TIMEOUT,
+            Self::DrainHost | Self::RestoreVm | Self::MoveVolume => DRAIN_TIMEOUT,
+            Self::Upgrade
+            | Self::RebootHosts
+            | Self::RollBackUpgrade
+            | Self::RotateCa
+            | Self::Rebalance
+            | Self::FailOver
+            | Self::FailBack => PROCEDURE_TIMEOUT,
+            Self::SyncReplicas | Self::TestFailover => BACKUP_TIMEOUT,
             Self::CreateBackup => BACKUP_TIMEOUT,
             Self::CheckRepository
             | Self::ScanRepository
@@ -188,6 +247,11 @@ impl OperationKind {
 }
 
 impl OperationStatus {
+    /// The status of work that has ended, with `failure` or successfully.
+    pub(crate) fn of(failure: Option<String>) -> Self {
+        failure.map_or(Self::Done, |reason| Self::Failed { reason })
+    }
+
     /// The reason why the operation failed or was cancelled.
     pub fn reason(&self) -> Option<&str> {
         match self {

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use axum::http::StatusCode;
-use novacron_api::ProblemCode;
 use novacron_api::resource::{ReferringObject, ResourceManifest, UpdatePlan, UsedBy};
+use novacron_api::{Page, ProblemCode};
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::state::references::{OnDelete, Reference, ResourceSummary};
 use novacron_controlplane_core::store::{Object, default_project};
@@ -60,6 +60,16 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
         read: &StateView,
         objects: impl Iterator<Item = &'a Object<S>>,
     ) -> ApiResponse {
+        ApiResponse::ok(&self.page_of(ctx, read, objects)).read_from(read)
+    }
+
+    /// Builds the page of those `objects` that match the query and that the caller may read.
+    pub(crate) fn page_of<'a, S: ApiKind<Id = Id>>(
+        &self,
+        ctx: &RequestContext,
+        read: &StateView,
+        objects: impl Iterator<Item = &'a Object<S>>,
+    ) -> Page<S::View> {
         let objects = objects.filter(|it| self.matches(&it.meta.name, &it.meta.labels));
         let objects = objects.filter(|it| {
             !S::IN_PROJECT
@@ -67,7 +77,7 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
                     && ctx.caller.may(&read.state, Verb::Read, S::ACCESS, S::project(it)))
         });
         let view = |object: &Object<S>| S::view(&ctx.api, &read.state, object);
-        ApiResponse::ok(&self.page.collect(objects, |it| it.meta.id, view)).read_from(read)
+        self.page.collect(objects, |it| it.meta.id, view)
     }
 }
 

@@ -1,26 +1,32 @@
 //! Handlers for `/operations`, which track long-running requests.
 
+mod progress;
+
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use novacron_api::Page;
 use novacron_api::operation::{OperationStatus, OperationView, WAIT_MS_MAX};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::OperationCommand;
 use novacron_controlplane_core::resources::operation::{
-    Operation, OperationSpec, OperationSubject,
+    Operation, OperationKind, OperationSpec, OperationSubject,
 };
+use novacron_controlplane_core::store::Spec as _;
 use novacron_protocol::OperationId;
-use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 
-use super::backup::catalog;
+use super::cluster::drill;
 use super::view;
-use super::vm::migration;
 use crate::api::context::{Api, SharedApi};
 use crate::api::crud::handlers::{ListQuery, respond_with_target};
 use crate::api::crud::{self, ApiKind};
-use crate::api::http::{ApiResponse, ApiResult, ShutdownSignal};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, ShutdownSignal};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
+
+/// Maximum number of running operations in a page for which hosts are asked for their progress.
+const MEASURED_MAX: usize = 32;
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<OperationSpec>().with(routes![list, get, cancel])
@@ -49,7 +55,10 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
         query.page.after.is_none_or(|after| operation.meta.id < after)
             && status.is_none_or(|status| view::operation_status(operation) == status)
     };
-    Ok(query.respond(&ctx, &read, read.state.operations().rev().filter(wanted)))
+    let mut page = query.page_of(&ctx, &read, read.state.operations().rev().filter(wanted));
+    let running = page.items.iter_mut().filter(|view| view.status == Running).take(MEASURED_MAX);
+    join_all(running.map(|view| progress::measure(&ctx, &read.state, view))).await;
+    Ok(ApiResponse::ok(&page).read_from(&read))
 }
 
 /// Show an operation.
@@ -72,20 +81,7 @@ async fn get(mut ctx: RequestContext, stopping: ShutdownSignal) -> ApiResult {
     }
     let operation = ctx.find::<OperationSpec>(&read.state)?;
     let mut body = view::operation(&read.state, operation);
-    if let (true, OperationSubject::Vm(vm)) =
-        (operation.spec.kind.is_migration(), operation.spec.subject)
-        && let Some(vm) = read.state.vm(vm).filter(|_| operation.is_open())
-        && let Some(progress) = migration::progress(&ctx.api, vm).await
-    {
-        let reason = body.reason.unwrap_or_default();
-        body.reason = Some(format!("{reason}: {}", migration::describe_progress(&progress)));
-    }
-    if let OperationSubject::Backup(id) = operation.spec.subject
-        && let Some(backup) = read.state.backup(id)
-        && let Some(progress) = catalog::progress(&ctx.api, backup).await
-    {
-        body.reason = Some(progress.to_string());
-    }
+    progress::measure(&ctx, &read.state, &mut body).await;
     Ok(ApiResponse::ok(&body).etag(operation.meta.generation).read_from(&read))
 }
 
@@ -99,15 +95,41 @@ async fn wait_for_end(api: &SharedApi, id: OperationId, wait: Duration, stopping
     }
 }
 
-/// Cancel a VM creation, start, migration or backup, or a host drain.
+/// Cancel a running operation.
 ///
-/// Cancelling a creation deletes the VM. Cancelling a start restores the previous target state. A
-/// migration can be cancelled until switchover. A cancelled drain starts no further migrations.
+/// The operation's `cancel` field tells whether that is possible, and with what effect. A restore or
+/// the move of a volume keeps running until its host has confirmed the cancellation.
 #[utoipa::path(post, path = "/api/v1/operations/{operation}/cancel",
     params(("operation" = OperationId, Path, description = "Id")),
     responses((status = 200, description = "The operation", body = OperationView)))]
 async fn cancel(ctx: RequestContext) -> ApiResult {
+    let state = ctx.read_latest().await?.state;
+    let operation = ctx.find::<OperationSpec>(&state)?;
+    authorize_cancel(&ctx, &state, operation)?;
+    if let (true, OperationSubject::Drill(id)) = (operation.is_open(), operation.spec.subject) {
+        drill::abort(&ctx.api, &state, id).await?;
+    }
     let command = |operation| OperationCommand::Cancel { operation }.into();
     let change = ctx.change_target::<OperationSpec>(command).await?;
     respond_with_target::<OperationSpec>(&ctx, &change.state)
+}
+
+/// Requires the permission of the route that ends the same work, such as `POST /upgrade/rollback`.
+fn authorize_cancel(
+    ctx: &RequestContext,
+    state: &State,
+    operation: &Operation,
+) -> Result<(), ApiError> {
+    let kind = match operation.spec.subject {
+        OperationSubject::Upgrade => AccessKind::Upgrades,
+        OperationSubject::Rebalancer => AccessKind::Scheduling,
+        OperationSubject::Drill(_) => AccessKind::Drills,
+        OperationSubject::Volume(_) => AccessKind::Volumes,
+        OperationSubject::RecoveryPlan(_) => AccessKind::Vms,
+        _ => return Ok(()),
+    };
+    ctx.refuse_peers()?;
+    let verb =
+        if operation.spec.kind == OperationKind::TestFailover { Verb::Delete } else { Verb::Write };
+    ctx.caller.require(state, verb, kind, OperationSpec::project(operation))
 }

@@ -6,12 +6,16 @@ use novacron_api::ha::HaView;
 use novacron_api::host::{HostSpec, HostView, PoolView};
 use novacron_api::member::MemberRef;
 use novacron_api::migration::{MigrationPhase, MigrationView};
-use novacron_api::operation::{OperationRef, OperationStatus, OperationView, SubjectView};
+use novacron_api::operation::{
+    CancelView, OperationRef, OperationStatus, OperationView, SubjectView,
+};
 use novacron_api::resource::ResourceMeta;
 use novacron_api::vm::{ObservedView, ReplicaView, VmView};
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::apply::CancelEffect;
 use novacron_controlplane_core::constraints::dedicated;
 use novacron_controlplane_core::resources::ResourceId;
+use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_controlplane_core::resources::event::Event;
 use novacron_controlplane_core::resources::host::{Host, ResourceUsage};
 use novacron_controlplane_core::resources::member::Member;
@@ -21,6 +25,7 @@ use novacron_controlplane_core::resources::operation::{
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
 use novacron_controlplane_core::store::Metadata;
+use novacron_protocol::federation::recovery::RecoveryPlanSpec;
 use novacron_protocol::host::{HostCapacity, ResourceAmounts};
 use novacron_protocol::vm::VmState;
 use novacron_protocol::{ByteCount, HostRef, Name, VcpuCount, VmRef};
@@ -63,8 +68,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         observed: observed_view(observed),
         image_name: vm.spec.image.and_then(|id| Some(state.image(id)?.meta.name.clone())),
         disk_size: vm.spec.disk.or_else(|| Some(vm.status.boot.as_ref()?.disk()?.virtual_size)),
-        operation: operation
-            .map(|open| OperationRef { id: open.meta.id, kind: open.spec.kind.to_string() }),
+        operation: operation.map(operation_ref),
         activities: activities.iter().map(ToString::to_string).collect(),
         allowed_actions: allowed_actions.iter().map(ToString::to_string).collect(),
         migration: migration(state, vm),
@@ -190,25 +194,35 @@ pub(crate) fn member_ref(member: &Member) -> MemberRef {
 }
 
 pub(crate) fn operation(state: &State, operation: &Operation) -> OperationView {
-    let reason = match operation.is_open() {
-        true => Some(state.waits_for(operation)),
-        false => operation
-            .status
-            .state
-            .reason()
-            .or(operation.status.warning.as_deref())
-            .map(str::to_owned),
-    };
+    let (step, status) =
+        (operation.is_open().then(|| state.operation_step(operation)), &operation.status);
+    let outcome = status.state.reason().or(status.warning.as_deref()).map(str::to_owned);
+    let cancel = state.cancel_effect(operation).ok();
     OperationView {
         meta: meta(&operation.meta),
         kind: operation.spec.kind.to_string(),
         subject: subject(state, operation.spec.subject),
         actor: operation.spec.actor.to_string(),
         status: operation_status(operation),
-        reason,
+        reason: step.as_ref().map(|step| step.detail.clone()).or(outcome),
+        percent: step.as_ref().and_then(|step| step.percent),
+        phase: step.map(|step| step.phase),
+        estimated_end: None,
+        cancel: cancel.map(|CancelEffect { text, deletes_vm }| CancelView {
+            effect: text.to_owned(),
+            deletes_vm,
+        }),
         deadline: operation.spec.deadline.into(),
-        finished_at: operation.status.finished_at.map(Into::into),
+        finished_at: status.finished_at.map(Into::into),
     }
+}
+
+pub(crate) fn latest_operation(state: &State, subject: OperationSubject) -> Option<OperationRef> {
+    state.latest_operation_on(subject).map(operation_ref)
+}
+
+fn operation_ref(operation: &Operation) -> OperationRef {
+    OperationRef { id: operation.meta.id, kind: operation.spec.kind.to_string() }
 }
 
 pub(crate) fn operation_status(operation: &Operation) -> OperationStatus {
@@ -234,6 +248,21 @@ fn subject(state: &State, subject: OperationSubject) -> SubjectView {
         }
         OperationSubject::Host(id) => {
             ("host", id.to_string(), state.host(id).map(|host| &host.meta.name))
+        }
+        OperationSubject::Volume(id) => {
+            ("volume", id.to_string(), state.volume(id).map(|(_, volume)| &volume.name))
+        }
+        OperationSubject::RecoveryPlan(id) => {
+            let plan = state.store::<RecoveryPlanSpec>().get(id);
+            ("recovery-plan", id.to_string(), plan.map(|plan| &plan.meta.name))
+        }
+        OperationSubject::Drill(id) => {
+            let drill = state.store::<DrillSpec>().get(id);
+            ("drill", id.to_string(), drill.map(|drill| &drill.spec.request.experiment))
+        }
+        OperationSubject::Upgrade | OperationSubject::Authority | OperationSubject::Rebalancer => {
+            let id = state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
+            ("cluster", id, state.cluster().map(|cluster| &cluster.name))
         }
     };
     SubjectView { kind: kind.to_owned(), id, name: name.map(ToString::to_string) }

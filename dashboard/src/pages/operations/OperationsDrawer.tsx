@@ -5,15 +5,24 @@ import { useApi, useProject } from "~/api";
 import { sentenceCase } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { Button, EmptyState, Loaded, Time } from "~/ui";
-import { CancelButton, OperationBadge, OperationTitle } from "./parts";
+import {
+  CancelButton,
+  OperationBadge,
+  OperationProgress,
+  OperationTitle,
+  PROGRESS_POLL_MS,
+} from "./parts";
 import "./operations.css";
 
 /** Lists the running operations, however old, and then the most recent others. */
 export default function OperationsDrawer() {
   const { scope } = useProject();
   const running =
-    useApi("/api/v1/operations", { query: { ...scope, status: "running", limit: 50 } }).data
-      ?.items ?? [];
+    useApi(
+      "/api/v1/operations",
+      { query: { ...scope, status: "running", limit: 50 } },
+      { pollMs: PROGRESS_POLL_MS },
+    ).data?.items ?? [];
   const recent = useApi("/api/v1/operations", { query: { ...scope, limit: 15 } });
   return (
     <Loaded query={recent}>
@@ -32,6 +41,7 @@ export default function OperationsDrawer() {
                       <OperationTitle operation={it} />
                       <OperationBadge operation={it} />
                     </div>
+                    <OperationProgress operation={it} />
                     {it.reason && <p className="small">{sentenceCase(it.reason)}</p>}
                     <div className="spread">
                       <span className="muted small">

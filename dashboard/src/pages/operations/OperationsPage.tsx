@@ -1,11 +1,17 @@
 // The list of operations.
 
 import { ListChecks } from "lucide-react";
-import { useList, useProject } from "~/api";
+import { useApi, useList, useProject } from "~/api";
 import { formatDuration, MISSING, sentenceCase } from "~/lib/format";
 import { useUrlState } from "~/lib/url-state";
 import { EmptyState, Page, Segmented, Table, Time } from "~/ui";
-import { CancelButton, OperationBadge, OperationTitle } from "./parts";
+import {
+  CancelButton,
+  OperationBadge,
+  OperationProgress,
+  OperationTitle,
+  PROGRESS_POLL_MS,
+} from "./parts";
 
 const STATUSES = ["running", "done", "failed", "cancelled"] as const;
 
@@ -13,10 +19,18 @@ const STATUSES = ["running", "done", "failed", "cancelled"] as const;
 export default function OperationsPage() {
   const { scope } = useProject();
   const [status, setStatus] = useUrlState("status", "all");
-  const list = useList("/api/v1/operations", {
-    ...scope,
-    status: STATUSES.find((it) => it === status),
+  const running = useApi("/api/v1/operations", {
+    query: { ...scope, status: "running", limit: 1 },
   });
+  const isRunning = Boolean(running.data?.items.length);
+  const list = useList(
+    "/api/v1/operations",
+    {
+      ...scope,
+      status: STATUSES.find((it) => it === status),
+    },
+    { pollMs: isRunning && PROGRESS_POLL_MS },
+  );
   return (
     <Page title="Operations">
       <div className="toolbar">
@@ -35,6 +49,7 @@ export default function OperationsPage() {
         columns={[
           { header: "Operation", cell: (it) => <OperationTitle operation={it} /> },
           { header: "Status", width: 110, cell: (it) => <OperationBadge operation={it} /> },
+          { header: "Progress", width: 240, cell: (it) => <OperationProgress operation={it} /> },
           { header: "Started by", width: 160, secondary: true, cell: (it) => it.actor },
           {
             header: "Started",

@@ -3,26 +3,15 @@
 import { useState } from "react";
 import { Link } from "react-router";
 import { api, type Schema, unwrap } from "~/api";
-import { sentenceCase } from "~/lib/format";
+import { formatDuration, sentenceCase } from "~/lib/format";
+import { useNow } from "~/lib/hooks";
 import { paths } from "~/lib/paths";
-import { Button, ConfirmDialog, StateBadge } from "~/ui";
+import { Button, ConfirmDialog, Progress, StateBadge } from "~/ui";
 
 type Props = { operation: Schema<"OperationView"> };
 
-/** The effect of cancelling, for the kinds of operations that allow it. */
-const CANCEL_EFFECTS: Record<string, { text: string; deletes?: boolean }> = {
-  "create-vm": { text: "This deletes the new VM.", deletes: true },
-  "clone-vm": { text: "This deletes the clone. The original VM is not affected.", deletes: true },
-  "start-vm": { text: "The VM returns to its previous state." },
-  "migrate-vm": { text: "The VM stays on its current host, unless the switchover has happened." },
-  "move-disks": { text: "The copy stops. Disks that have moved stay in the new pool." },
-  "create-backup": { text: "The backup stops. Earlier backups are not affected." },
-  "restore-vm": {
-    text: "Unless the disks are already replaced, the VM keeps them. A new VM is deleted.",
-  },
-  "test-backup": { text: "The test stops and its temporary VM is deleted." },
-  "drain-host": { text: "No further migrations start. VMs that have moved stay where they are." },
-};
+/** Hosts measure progress without sending events, so running operations are read again. */
+export const PROGRESS_POLL_MS = 2_000;
 
 /** Names the action, and links to its object. */
 export function OperationTitle({ operation: { kind, subject, project } }: Props) {
@@ -31,11 +20,14 @@ export function OperationTitle({ operation: { kind, subject, project } }: Props)
     host: paths.host(subject.id),
     image: paths.images(),
     backup: paths.backup({ project, name: subject.id }),
+    volume: paths.volumes(),
+    "recovery-plan": paths.federation("recovery"),
+    cluster: kind === "rebalance" ? paths.scheduling("rebalancer") : paths.cluster(),
   };
   const to = subject.name && kind !== "delete-vm" && links[subject.kind];
   return (
     <span>
-      {sentenceCase(kind.replaceAll("-", " ").replace("vm", "VM"))}{" "}
+      {sentenceCase(kind.replaceAll("-", " ").replace(/\b(vm|ca)\b/, (word) => word.toUpperCase()))}{" "}
       {to ? (
         <Link to={to}>
           <strong>{subject.name}</strong>
@@ -52,11 +44,20 @@ export function OperationBadge({ operation: { status } }: Props) {
   return <StateBadge state={status} tone={status === "running" ? "info" : undefined} />;
 }
 
+/** Shows the phase of a running operation, with its progress and the time left if they are known. */
+export function OperationProgress({ operation: { phase, percent, estimated_end } }: Props) {
+  const now = useNow();
+  if (!phase) return null;
+  if (percent == null) return <span>{sentenceCase(phase)}</span>;
+  const left = estimated_end && formatDuration(Math.max(Date.parse(estimated_end) - now, 1_000));
+  const detail = `${phase}, ${percent} %${left ? `, ${left} left` : ""}`;
+  return <Progress label="Progress" value={percent} max={100} detail={sentenceCase(detail)} />;
+}
+
 /** Cancels after confirmation. Renders nothing if the operation cannot be cancelled. */
-export function CancelButton({ operation: { id, kind, status, subject, project } }: Props) {
+export function CancelButton({ operation: { id, cancel, subject, project } }: Props) {
   const [asking, setAsking] = useState(false);
-  const effect = CANCEL_EFFECTS[kind];
-  if (status !== "running" || !effect) return null;
+  if (!cancel) return null;
   const name = subject.name ?? subject.id;
   const params = { path: { operation: id }, query: { project } };
   return (
@@ -73,11 +74,11 @@ export function CancelButton({ operation: { id, kind, status, subject, project }
         <ConfirmDialog
           title={`Stop the operation on ${name}`}
           confirmLabel="Stop operation"
-          typed={effect.deletes ? name : undefined}
+          typed={cancel.deletes_vm ? name : undefined}
           onConfirm={() => unwrap(api.POST("/api/v1/operations/{operation}/cancel", { params }))}
           onClose={() => setAsking(false)}
         >
-          {effect.text}
+          {cancel.effect}
         </ConfirmDialog>
       )}
     </>

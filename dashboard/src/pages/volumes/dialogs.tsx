@@ -2,6 +2,7 @@
 
 import { useState } from "react";
 import { api, type Schema, unwrap, useList, usePermissions, useProject } from "~/api";
+import { watchOperation } from "~/api/live/operations";
 import { formatBytes } from "~/lib/format";
 import { ConfirmDialog, FormDialog, ProjectField, SelectField, SizeField, TextField } from "~/ui";
 
@@ -80,19 +81,18 @@ export function GrowVolumeDialog({ volume, onClose }: Props) {
   );
 }
 
-/** Moves a volume to another pool, and stays open until the copy has ended. */
+/** Starts the operation that moves a volume to another pool. */
 export function MoveVolumeDialog({ volume, onClose }: Props) {
   const [pool, setPool] = useState("");
   const [host, setHost] = useState("");
   async function move() {
     const body = { pool: pool || null, host: host || null };
-    const headers = { "Idempotency-Key": crypto.randomUUID() };
-    const request = { params: target(volume), body, headers };
-    for (;;) {
-      const { spec } = await unwrap(api.POST("/api/v1/volumes/{volume}/move", request));
-      if ((spec.pool ?? "") === pool) return;
-      await new Promise((resolve) => setTimeout(resolve, 500));
-    }
+    const moving = await unwrap(
+      api.POST("/api/v1/volumes/{volume}/move", { params: target(volume), body }),
+    );
+    if (!moving.operation || moving.spec.pool === body.pool) return;
+    const params = { path: { operation: moving.operation.id }, query: { project: volume.project } };
+    watchOperation(await unwrap(api.GET("/api/v1/operations/{operation}", { params })));
   }
   return (
     <FormDialog

@@ -6,6 +6,7 @@ use novacron_protocol::{Name, ObjectId, UtcTime, VmId};
 use serde::{Deserialize, Serialize};
 use strum::Display;
 
+use crate::operation::OperationRef;
 use crate::resource::ResourceMeta;
 
 /// Whether a cluster may run the VMs of a recovery plan, or stores their replicas.
@@ -35,6 +36,9 @@ pub struct RecoveryPlanView {
     /// What keeps the plan from being ready or from making progress.
     pub problem: Option<String>,
     pub vms: Vec<RecoveryVmView>,
+    /// The running or latest failover, failback, test or sync.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationRef>,
 }
 
 /// The replica of a VM in a recovery plan.

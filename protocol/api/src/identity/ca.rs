@@ -4,6 +4,8 @@ use novacron_protocol::Name;
 use novacron_protocol::identity::pki::CaPhase;
 use serde::{Deserialize, Serialize};
 
+use crate::operation::OperationRef;
+
 /// Request body of `POST /cluster/rotate-ca`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,4 +31,7 @@ pub struct CaView {
     /// Hosts that missed a rotation and may re-enrol with their old certificate. Empty without
     /// permission to read keys.
     pub absent_hosts: Vec<Name>,
+    /// The running or latest rotation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationRef>,
 }

@@ -4,6 +4,8 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::scheduling::rebalance::{PlannedMove, RebalancerSettings, ReviewedMove};
 use serde::{Deserialize, Serialize};
 
+use crate::operation::OperationRef;
+
 /// Request body of `POST /rebalancer/apply`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -28,4 +30,7 @@ pub struct RebalancerView {
     pub moves_left: u32,
     /// What remains of `bytes_per_hour`.
     pub bytes_left: ByteCount,
+    /// The operation of the running or latest plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationRef>,
 }

@@ -1,9 +1,9 @@
 //! Rules for starting and finishing failure drills.
 
-use novacron_protocol::cluster::drill::{BlastRadius, DrillFault};
+use novacron_protocol::cluster::drill::{BlastRadius, DrillFault, DrillOutcome, DrillResult};
 use novacron_protocol::limits::DRILL_HOSTS_MAX;
 use novacron_protocol::vm::{OnDrift, VmState};
-use novacron_protocol::{MemberId, Name};
+use novacron_protocol::{MemberId, Name, ObjectId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -11,6 +11,9 @@ use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::cluster::drill::{Drill, DrillSpec, DrillTargets};
 use crate::resources::event::EventKind;
 use crate::resources::host::Host;
+use crate::resources::operation::{
+    OperationKind, OperationSpec, OperationStatus, OperationSubject,
+};
 use crate::resources::vm::ObservedState;
 use crate::resources::{ResourceId, ResourceKind};
 use crate::state::State;
@@ -41,7 +44,13 @@ impl Lifecycle for DrillSpec {
             tx.resources.drills.remove(oldest);
         }
         let drill = Object { status: targets, ..tx.new_object(new.clone()) };
+        let deadline = drill.deadline();
         tx.put(drill);
+        if let Some(id) =
+            tx.begin_procedure(OperationKind::RunDrill, OperationSubject::Drill(new.id))
+        {
+            tx.modify::<OperationSpec, _>(id, |operation, _| operation.deadline = deadline);
+        }
         let (id, duration) = (ResourceId::Drill(new.id), request.duration_ms);
         let message =
             format!("drill {} started for {duration}: {}", request.experiment, request.fault);
@@ -56,11 +65,36 @@ impl Lifecycle for DrillSpec {
                 Err(conflict!("drill {name} has already ended: {}", result.reason))
             }
             (None, None) => Err(Rejection::invalid("result", "a drill can only be finished")),
-            (None, Some(result)) => {
-                let message = format!("drill {name} {}: {}", result.outcome, result.reason);
-                Ok(tx.replace(old, new, message))
-            }
+            (None, Some(result)) => Ok(tx.finish_drill(old, new, result)),
         }
+    }
+}
+
+impl Transaction<'_> {
+    /// Records a drill as aborted. The member that proposes this has ended its fault.
+    pub(crate) fn abort_drill(&mut self, id: ObjectId, reason: String) {
+        let Some(drill) = self.resources.drills.get(id).cloned() else { return };
+        let (mut new, result) =
+            (Manifest::from(&drill), DrillResult { outcome: DrillOutcome::Aborted, reason });
+        new.spec.result = Some(result.clone());
+        self.finish_drill(&drill, &new, &result);
+    }
+
+    fn finish_drill(
+        &mut self,
+        old: &Drill,
+        new: &Manifest<DrillSpec>,
+        result: &DrillResult,
+    ) -> Outcome {
+        let (name, reason) = (&old.spec.request.experiment, result.reason.clone());
+        let outcome = self.replace(old, new, format!("drill {name} {}: {reason}", result.outcome));
+        let status = match result.outcome {
+            DrillOutcome::Passed => OperationStatus::Done,
+            DrillOutcome::Failed => OperationStatus::Failed { reason },
+            DrillOutcome::Aborted => OperationStatus::Cancelled { reason },
+        };
+        self.end_operation_on(OperationSubject::Drill(old.meta.id), status);
+        outcome
     }
 }
 

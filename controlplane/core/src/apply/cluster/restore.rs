@@ -19,6 +19,7 @@ use crate::outcome::{Rejection, RejectionCode};
 use crate::resources::actor::Actor;
 use crate::resources::event::EventKind;
 use crate::resources::image::ImageSpec;
+use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::resources::restore::RestoreInfo;
 use crate::state::State;
 
@@ -98,6 +99,11 @@ impl Transaction<'_> {
         self.last_restore = Some(restore);
         // The nodes may have moved on since. Those with an unconfirmed package roll back.
         self.upgrade = None;
+        let interrupted = OperationStatus::of(Some("the cluster was restored".to_owned()));
+        self.end_operation_on(OperationSubject::Upgrade, interrupted);
+        if !self.pki.trust.as_ref().is_some_and(|trust| trust.is_rotating()) {
+            self.end_operation_on(OperationSubject::Authority, OperationStatus::Done);
+        }
         self.end_rebalance(Some("the cluster was restored".to_owned()));
         for id in self.resources.vms.ids() {
             self.update_vm(id, |status| status.attempts = status.attempts.max(restore.attempts()));

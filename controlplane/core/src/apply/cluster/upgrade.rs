@@ -18,6 +18,7 @@ use crate::constraints::upgrade::plan;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::event::EventKind;
 use crate::resources::image::ImageSpec;
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 
 /// Maximum age of the control-plane backup that must precede an upgrade.
 const BACKUP_AGE_MAX: Millis = Millis(3600 * 1000);
@@ -39,13 +40,22 @@ impl Transaction<'_> {
             (_, Some(upgrade)) => upgrade.clone(),
         };
         match command {
-            UpgradeCommand::Start { .. } => {}
+            UpgradeCommand::Start { request, .. } => {
+                let kind = if request.reboot {
+                    OperationKind::RebootHosts
+                } else {
+                    OperationKind::Upgrade
+                };
+                self.begin_procedure(kind, OperationSubject::Upgrade);
+            }
             UpgradeCommand::SetPaused(paused) => {
                 upgrade.paused = *paused;
                 let message = if *paused { "upgrade paused" } else { "upgrade resumed" };
                 self.emit(EventKind::UpgradeProgressed, None, message);
             }
+            UpgradeCommand::RollBack if upgrade.phase == UpgradePhase::RollingBack => {}
             UpgradeCommand::RollBack => {
+                self.end_operation_on(OperationSubject::Upgrade, self.cancelled());
                 self.fail_upgrade(&mut upgrade, "an operator requested it".to_owned());
             }
             UpgradeCommand::Progress { id, step, progress } => {
@@ -236,8 +246,25 @@ impl Transaction<'_> {
         }
     }
 
+    /// Ends the operation once `upgrade` needs an operator or has ended. A rollback that begins
+    /// after that gets an operation of its own.
+    fn settle_upgrade(&mut self, upgrade: &Upgrade) {
+        let subject = OperationSubject::Upgrade;
+        let open = self.open_operation_on(subject).map(|operation| operation.spec.kind);
+        if upgrade.phase.has_ended() || upgrade.phase == UpgradePhase::AwaitingFinalize {
+            let lost = upgrade.nodes.iter().find(|node| node.state == NodeState::RollbackFailed);
+            let cause =
+                upgrade.failure.clone().filter(|_| open != Some(OperationKind::RollBackUpgrade));
+            let failure = lost.map(|node| format!("cannot roll back {node}")).or(cause);
+            self.end_operation_on(subject, OperationStatus::of(failure));
+        } else if upgrade.phase == UpgradePhase::RollingBack && open.is_none() {
+            self.begin_procedure(OperationKind::RollBackUpgrade, subject);
+        }
+    }
+
     /// Stores `upgrade`, and deletes its packages if it has ended.
     fn store_upgrade(&mut self, upgrade: Upgrade) {
+        self.settle_upgrade(&upgrade);
         let packages = upgrade.request.packages.iter().filter(|_| upgrade.phase.has_ended());
         let images: Vec<_> = packages.filter_map(|it| self.image(it.image?).cloned()).collect();
         self.upgrade = Some(Arc::new(upgrade));

@@ -6,6 +6,7 @@
 //! of the control plane, from the claims that hosts report.
 
 mod claims;
+mod operation;
 mod owner;
 mod standby;
 
@@ -226,6 +227,7 @@ impl Transaction<'_> {
             false => self.advance_standby(id),
         }
         self.advance_startup(id);
+        self.settle_plan_operation(id);
     }
 
     /// Starts the next VMs, once those before them have run for their delays.
@@ -288,6 +290,11 @@ impl Transaction<'_> {
             for vm in Vec::from_iter(claimed.map(|vm| vm.meta.id)) {
                 self.release_claim(id, vm);
             }
+            let reason = "the plan was deleted".to_owned();
+            self.end_operation_on(
+                OperationSubject::RecoveryPlan(id),
+                OperationStatus::Cancelled { reason },
+            );
             self.delete(&plan);
         }
     }

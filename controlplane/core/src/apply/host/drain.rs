@@ -33,7 +33,7 @@ impl Transaction<'_> {
         }
         self.begin_operation(operation, OperationKind::DrainHost, OperationSubject::Host(id))?;
         self.set_cordon(id, Some(reason))?;
-        let drain = Drain { operation, parallel, failure: None };
+        let drain = Drain { operation, parallel, vms: self.vms_on(id).count(), failure: None };
         self.update_host(id, |status| status.drain = Some(drain));
         Ok(Outcome::Drain { host: id, operation })
     }

@@ -11,6 +11,7 @@ use crate::command::PkiCommand;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::event::EventKind;
 use crate::resources::identity::pki::PkiState;
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::state::State;
 
 impl State {
@@ -87,6 +88,7 @@ impl Transaction<'_> {
         }
         self.check_sealed(key)?;
         self.pki.key = Some(key.clone());
+        self.begin_procedure(OperationKind::RotateCa, OperationSubject::Authority);
         self.set_trust(trust.rotating_to(next.clone()));
         Ok(())
     }
@@ -105,6 +107,7 @@ impl Transaction<'_> {
             self.touch_host(host);
         }
         self.set_trust(trust.in_phase(CaPhase::Stable));
+        self.end_operation_on(OperationSubject::Authority, OperationStatus::Done);
     }
 
     fn trust_at(&self, epoch: TrustEpoch) -> Result<TrustBundle, Rejection> {

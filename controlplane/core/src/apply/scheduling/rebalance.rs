@@ -12,6 +12,7 @@ use crate::constraints::rebalance::{self, PlanStep};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::scheduling::rebalance::ActivePlan;
 
 impl Transaction<'_> {
@@ -27,7 +28,10 @@ impl Transaction<'_> {
                 PlanStep::Done => self.end_rebalance(None),
                 PlanStep::Stop(reason) => self.end_rebalance(Some(reason)),
             },
-            RebalanceCommand::Cancel => self.end_rebalance(Some("it was cancelled".to_owned())),
+            RebalanceCommand::Cancel => {
+                self.end_operation_on(OperationSubject::Rebalancer, self.cancelled());
+                self.end_rebalance(Some("it was cancelled".to_owned()));
+            }
         }
         Ok(Outcome::Done)
     }
@@ -66,6 +70,7 @@ impl Transaction<'_> {
         (rebalancer.plan, rebalancer.stopped_because) = (Some(plan), None);
         let message = format!("rebalancing started with {} move(s)", moves.len());
         self.emit(EventKind::RebalanceStarted, None, message);
+        self.begin_procedure(OperationKind::Rebalance, OperationSubject::Rebalancer);
         Ok(())
     }
 
@@ -100,7 +105,9 @@ impl Transaction<'_> {
             ),
             None => (EventKind::RebalanceFinished, format!("rebalancing finished {total} move(s)")),
         };
+        let status = OperationStatus::of(failure.is_some().then(|| message.clone()));
         rebalancer.stopped_because = failure;
         self.emit(kind, None, message);
+        self.end_operation_on(OperationSubject::Rebalancer, status);
     }
 }

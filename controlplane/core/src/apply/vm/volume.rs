@@ -1,17 +1,21 @@
-//! Validation of volume attachments, and auditing of volume changes.
+//! Validation of volume attachments, moves between pools, and auditing of volume changes.
 //!
 //! Hosts own their volumes and list them in their inventory. A VM attaches a volume by naming it in
 //! its spec.
 
-use novacron_protocol::limits::{DISKS_MAX, VOLUMES_PER_HOST_MAX};
+use novacron_protocol::limits::{DISKS_MAX, OPERATIONS_OPEN_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{DataDisk, VmSpec};
-use novacron_protocol::{ByteCount, HostId, Name, VolumeId};
+use novacron_protocol::{ByteCount, HostId, Name, OperationId, VolumeId};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::operation::{
+    OperationKind, OperationSpec, OperationStatus, OperationSubject, VolumeMove,
+};
 use crate::resources::vm::Vm;
 
 impl Transaction<'_> {
@@ -35,6 +39,9 @@ impl Transaction<'_> {
             let name = &volume.name;
             if volume_host.status.deleted.contains(&wanted) {
                 return reject("volume", format!("volume {name} is being deleted"));
+            }
+            if self.volume_move(wanted).is_some() {
+                return reject("volume", format!("volume {name} is moving to another pool"));
             }
             if let Some(user) = self.volume_user(wanted).filter(|user| user.meta.id != vm.meta.id) {
                 return reject("volume", format!("{user} has claimed volume {name}"));
@@ -103,6 +110,77 @@ impl Transaction<'_> {
         Ok(())
     }
 
+    /// Starts the operation in which `host` moves a detached volume. The leader calls the host.
+    pub(crate) fn move_volume(
+        &mut self,
+        id: VolumeId,
+        host: HostId,
+        to: Option<&Name>,
+    ) -> ApplyResult {
+        let (project, subject) = (self.target_project(), OperationSubject::Volume(id));
+        let (owner, volume) =
+            self.volume_in(&project, id).ok_or_else(|| conflict!("there is no volume {id}"))?;
+        let (name, from, copier) = (&volume.name, volume.pool.clone(), self.require_host(host)?);
+        copier.require_capability(Capability::Volumes)?;
+        let refuse = |cause: String| Err(conflict!("cannot move volume {name}: {cause}"));
+        match self.volume_move(id) {
+            Some(moving) if moving.to.as_ref() == to && moving.cancelled_by.is_none() => {
+                return Ok(Outcome::Done);
+            }
+            Some(_) => return refuse("another move of it has not ended".to_owned()),
+            None => {}
+        }
+        if host != owner.meta.id && !self.is_shared_pool(from.as_ref()) {
+            return refuse(format!("it is on {owner}; move it to a shared pool first"));
+        }
+        if let Some(vm) = self.volume_user(id) {
+            return refuse(format!("{vm} has claimed it"));
+        }
+        if owner.status.deleted.contains(&id) {
+            return refuse("it is being deleted".to_owned());
+        }
+        if let Some(pool) = from.iter().chain(to).find(|pool| !copier.can_use_pool(pool)) {
+            return refuse(format!("{copier} cannot use pool {pool}"));
+        }
+        if !copier.is_connected() {
+            return refuse(format!("{copier} is {}", copier.status.connectivity));
+        }
+        check_limit(self.open_operations().count(), OPERATIONS_OPEN_MAX, "open operations")?;
+        let place = to.map_or_else(|| copier.to_string(), |pool| format!("pool {pool}"));
+        let message = format!("move of volume {name} to {place} requested");
+        self.emit_in(Some(project), EventKind::VolumeChanged, ResourceId::Host(host), message);
+        // An earlier move that is still open has arrived.
+        self.end_operation_on(subject, OperationStatus::Done);
+        let moving = VolumeMove { host, from, to: to.cloned(), cancelled_by: None };
+        if let Some(operation) = self.begin_procedure(OperationKind::MoveVolume, subject) {
+            self.modify::<OperationSpec, _>(operation, |_, status| {
+                status.volume_move = Some(Box::new(moving));
+            });
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn cancel_volume_move(&mut self, operation: OperationId) {
+        let actor = self.actor.clone();
+        self.modify::<OperationSpec, _>(operation, |_, status| {
+            status.volume_move.as_mut().map(|moving| moving.cancelled_by = Some(actor))
+        });
+    }
+
+    /// A copy that finished before the host learned of a cancellation counts as done.
+    pub(crate) fn end_volume_move(&mut self, id: OperationId, failure: Option<&String>) -> Outcome {
+        if let Some(moving) = self.operation(id).and_then(|open| open.status.volume_move.as_ref()) {
+            let status = match (failure, &moving.cancelled_by) {
+                (Some(_), Some(actor)) => {
+                    OperationStatus::Cancelled { reason: format!("cancelled by {actor}") }
+                }
+                _ => OperationStatus::of(failure.cloned()),
+            };
+            self.end_operation(id, status);
+        }
+        Outcome::Done
+    }
+
     pub(crate) fn record_volume(
         &mut self,
         id: HostId,
@@ -112,6 +190,12 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let project = self.target_project();
         self.require_host(id)?.require_capability(Capability::Volumes)?;
+        let changed = deleted.or(reserved.map(|(volume, _)| volume));
+        if changed.is_some_and(|volume| self.volume_move(volume).is_some()) {
+            return Err(conflict!(
+                "the volume is moving to another pool; wait, or cancel that operation"
+            ));
+        }
         if let Some((volume, size)) = reserved {
             self.reserve_volume(&project, volume, size)?;
         }

@@ -47,8 +47,12 @@ impl Spec for DrillSpec {
 impl Drill {
     /// Returns whether the drill has no result, and its client may still report one.
     pub fn is_running(&self, now: Timestamp) -> bool {
+        self.spec.result.is_none() && now < self.deadline()
+    }
+
+    /// The time until which the drill's client may report a result.
+    pub(crate) fn deadline(&self) -> Timestamp {
         let StartDrill { duration_ms, recovery_ms, .. } = self.spec.request;
-        self.spec.result.is_none()
-            && now < self.meta.created_at + (duration_ms + recovery_ms + REPORT_TIMEOUT)
+        self.meta.created_at + (duration_ms + recovery_ms + REPORT_TIMEOUT)
     }
 }

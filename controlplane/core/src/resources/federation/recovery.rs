@@ -195,6 +195,19 @@ impl RecoveryPlanStatus {
 }
 
 impl RecoveryPlan {
+    /// Whether the owner, which may be the peer, is making a planned failover or failback.
+    pub(crate) fn is_changing_owner(&self) -> bool {
+        matches!(
+            self.status.progress.phase,
+            Some(RecoveryState::Stopping | RecoveryState::FinalSync)
+        )
+    }
+
+    /// Whether this cluster is the owner, and is making a planned failover or failback.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.status.is_owner() && self.is_changing_owner()
+    }
+
     /// Describes a replica that is more than two replication intervals old at the time `now`.
     pub fn overdue_replica(&self, now: Timestamp) -> Option<String> {
         self.status.members.iter().find_map(|member| {

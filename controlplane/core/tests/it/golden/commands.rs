@@ -87,6 +87,15 @@ samples!(commands: Command {
     "cancel-operation": Command::Operation(OperationCommand::Cancel { .. }) => Command::Operation(OperationCommand::Cancel {
         operation: operation(2),
     }),
+    "move-volume": Command::Operation(OperationCommand::MoveVolume { .. }) => Command::Operation(OperationCommand::MoveVolume {
+        volume: VolumeId::from_uuid(id(3)),
+        host: host(1),
+        to: Some(name("fast")),
+    }),
+    "end-volume-move": Command::Operation(OperationCommand::EndVolumeMove { .. }) => Command::Operation(OperationCommand::EndVolumeMove {
+        operation: operation(2),
+        failure: Some("no space".to_owned()),
+    }),
     "expire-operations": Command::Operation(OperationCommand::Expire { .. }) => Command::Operation(OperationCommand::Expire {
         operations: vec![operation(2), operation(3)],
     }),

@@ -100,6 +100,17 @@ samples!(operation_kinds: OperationKind {
     "test-backup": OperationKind::TestBackup => OperationKind::TestBackup,
     "create-backup": OperationKind::CreateBackup => OperationKind::CreateBackup,
     "delete-backup": OperationKind::DeleteBackup => OperationKind::DeleteBackup,
+    "upgrade": OperationKind::Upgrade => OperationKind::Upgrade,
+    "reboot-hosts": OperationKind::RebootHosts => OperationKind::RebootHosts,
+    "roll-back-upgrade": OperationKind::RollBackUpgrade => OperationKind::RollBackUpgrade,
+    "rotate-ca": OperationKind::RotateCa => OperationKind::RotateCa,
+    "rebalance": OperationKind::Rebalance => OperationKind::Rebalance,
+    "run-drill": OperationKind::RunDrill => OperationKind::RunDrill,
+    "fail-over": OperationKind::FailOver => OperationKind::FailOver,
+    "fail-back": OperationKind::FailBack => OperationKind::FailBack,
+    "sync-replicas": OperationKind::SyncReplicas => OperationKind::SyncReplicas,
+    "test-failover": OperationKind::TestFailover => OperationKind::TestFailover,
+    "move-volume": OperationKind::MoveVolume => OperationKind::MoveVolume,
 });
 
 samples!(operation_statuses: OperationStatus {
@@ -116,6 +127,12 @@ samples!(subjects: OperationSubject {
     "image": OperationSubject::Image(_) => OperationSubject::Image(image()),
     "host": OperationSubject::Host(_) => OperationSubject::Host(host(1)),
     "backup": OperationSubject::Backup(_) => OperationSubject::Backup(ObjectId::from_uuid(id(3))),
+    "upgrade": OperationSubject::Upgrade => OperationSubject::Upgrade,
+    "authority": OperationSubject::Authority => OperationSubject::Authority,
+    "rebalancer": OperationSubject::Rebalancer => OperationSubject::Rebalancer,
+    "drill": OperationSubject::Drill(_) => OperationSubject::Drill(ObjectId::from_uuid(id(3))),
+    "recovery-plan": OperationSubject::RecoveryPlan(_) => OperationSubject::RecoveryPlan(ObjectId::from_uuid(id(3))),
+    "volume": OperationSubject::Volume(_) => OperationSubject::Volume(VolumeId::from_uuid(id(3))),
 });
 
 samples!(event_kinds: EventKind {

@@ -131,6 +131,16 @@ pub(crate) async fn finish(ctx: RequestContext, Json(result): Json<DrillResult>)
     handlers::respond_with_target::<DrillSpec>(&ctx, &change.state)
 }
 
+/// Ends the fault of a drill whose operation is about to be cancelled.
+pub(in crate::api::v1) async fn abort(
+    api: &Api,
+    state: &State,
+    id: ObjectId,
+) -> Result<(), ApiError> {
+    end_fault(api, enabled(api)?, state, state.store::<DrillSpec>().require(id)?).await;
+    Ok(())
+}
+
 fn enabled(api: &Api) -> Result<&Endpoint, ApiError> {
     api.drill_endpoint.as_ref().ok_or_else(|| {
         conflict("failure drills are disabled on this member")

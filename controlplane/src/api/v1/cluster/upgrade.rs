@@ -5,6 +5,7 @@ use novacron_api::cluster::UpgradeView;
 use novacron_controlplane_core::command::{ClusterCommand, MemberRelease, UpgradeCommand};
 use novacron_controlplane_core::constraints::upgrade;
 use novacron_controlplane_core::controllers::upgrade::common_version;
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
 use novacron_protocol::cluster::upgrade::UpgradeRequest;
@@ -16,6 +17,7 @@ use novacron_protocol::wire::upgrade::{NodeAction, NodeRequest};
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
+use crate::api::v1::view;
 use crate::tasks::upgrade::UpgradeService;
 
 pub(crate) fn group() -> RouteGroup {
@@ -39,7 +41,7 @@ pub(crate) async fn plan(ctx: RequestContext, Json(request): Json<UpgradeRequest
     let (read, id) = (ctx.read_latest().await?, ObjectId::from_uuid(ctx.new_id()));
     let members = member_releases(&ctx, &read.state, id).await?;
     let upgrade = Some(upgrade::plan(&read.state, id, &request, &members)?);
-    Ok(ApiResponse::ok(&UpgradeView { upgrade }))
+    Ok(ApiResponse::ok(&UpgradeView { upgrade, operation: None }))
 }
 
 /// Start an upgrade or a rolling reboot.
@@ -132,5 +134,6 @@ async fn change(ctx: &RequestContext, command: Command) -> ApiResult {
 }
 
 fn respond(state: &State) -> ApiResponse {
-    ApiResponse::ok(&UpgradeView { upgrade: state.upgrade().cloned() })
+    let operation = view::latest_operation(state, OperationSubject::Upgrade);
+    ApiResponse::ok(&UpgradeView { upgrade: state.upgrade().cloned(), operation })
 }

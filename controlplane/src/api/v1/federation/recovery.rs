@@ -1,5 +1,7 @@
 //! Handlers for `/recovery-plans`.
 
+use std::time::Duration;
+
 use axum::http::Method;
 use novacron_api::federation::recovery::{
     RecoveryFailover, RecoveryPlanView, RecoveryRole, RecoveryTest, RecoveryVmView,
@@ -8,6 +10,7 @@ use novacron_api::{PREFIX, ProblemCode};
 use novacron_controlplane_core::resources::federation::recovery::{
     PlanMember, RecoveryCommand, RecoveryPlan,
 };
+use novacron_controlplane_core::resources::operation::{OperationKind, OperationSubject};
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::federation::mapping::VmMappings;
 use novacron_protocol::federation::recovery::{RecoveryPlanSpec, RecoveryStep};
@@ -16,6 +19,7 @@ use novacron_protocol::limits::RECOVERY_PLAN_VMS_MAX;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{Name, ObjectId, VmId};
 use serde_json::json;
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::api::context::Api;
@@ -25,6 +29,9 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::view;
+
+/// Time to wait for the report in which the owner says that it has begun a failover.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn group() -> RouteGroup {
     let mut remove = crud::delete::<RecoveryPlanSpec>().handled_by(remove);
@@ -70,6 +77,7 @@ impl ApiKind for RecoveryPlanSpec {
             state: state.recovery_state(plan),
             problem: state.recovery_problem(plan).or(unreachable).or(overdue),
             vms: status.members.iter().map(vm_view).collect(),
+            operation: view::latest_operation(state, OperationSubject::RecoveryPlan(plan.meta.id)),
         }
     }
 }
@@ -220,7 +228,28 @@ async fn change_owner(
         if !status.is_owner() {
             let uri = format!("{PREFIX}/recovery-plans/{}/{action}", meta.id);
             ctx.forward(status.cluster, Method::POST, &uri, Some(b"{}".to_vec()), None).await?;
-            return respond_with_target::<RecoveryPlanSpec>(ctx, &state);
+            // The owner's next report starts the operation in this cluster.
+            let latest = |state: &State| {
+                state
+                    .latest_operation_on(OperationSubject::RecoveryPlan(meta.id))
+                    .map(|operation| (operation.meta.id, operation.is_open(), operation.spec.kind))
+            };
+            let kind = if is_failback { OperationKind::FailBack } else { OperationKind::FailOver };
+            let (before, mut states) = (latest(&state).map(|(id, ..)| id), ctx.api.cluster.watch());
+            let begun = states.wait_for(|state| {
+                latest(state).is_some_and(|(id, is_open, its_kind)| {
+                    its_kind == kind && (is_open || Some(id) != before)
+                })
+            });
+            if timeout(REPORT_TIMEOUT, async { begun.await.is_ok() }).await != Ok(true) {
+                let detail = format!(
+                    "peer {} has accepted the {action}, but has not reported on it",
+                    spec.peer
+                );
+                return Err(ApiError::new(ProblemCode::Conflict, detail)
+                    .hint("follow it in that cluster, with `novacron operation list`"));
+            }
+            return respond_with_target::<RecoveryPlanSpec>(ctx, &ctx.api.cluster.state());
         }
     }
     act(ctx, |plan| RecoveryCommand::FailOver { plan, is_failback, force }).await

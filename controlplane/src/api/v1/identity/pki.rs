@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use novacron_api::identity::ca::{CaView, RotateCa};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::PkiCommand;
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::pki::trust::roots_pem;
@@ -11,6 +12,7 @@ use novacron_transport::pki::trust::roots_pem;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
+use crate::api::v1::view;
 use crate::secrets::SealPurpose;
 
 pub(crate) fn group() -> RouteGroup {
@@ -29,8 +31,8 @@ pub(crate) async fn show(mut ctx: RequestContext) -> ApiResult {
 
 /// Replace the cluster CA and all certificates, without downtime.
 ///
-/// The rotation has finished when `GET /cluster/ca` reports the phase `stable`. All join tokens are
-/// then deleted. A request during a rotation starts no second one, but can make it strict.
+/// The response names the rotation's operation. When that is done, all join tokens are
+/// deleted. A request during a rotation starts no second one, but can make it strict.
 #[utoipa::path(post, path = "/api/v1/cluster/rotate-ca",
     request_body = RotateCa,
     responses((status = 202, description = "The rotation is in progress", body = CaView)))]
@@ -44,7 +46,7 @@ pub(crate) async fn rotate(ctx: RequestContext, Json(request): Json<RotateCa>) -
     Ok(ApiResponse::json(StatusCode::ACCEPTED, &view(&ctx, &change.state)).after(&change.state))
 }
 
-fn view(ctx: &RequestContext, state: &State) -> CaView {
+pub(in crate::api::v1) fn view(ctx: &RequestContext, state: &State) -> CaView {
     let authority = ctx.api.authority.current();
     let trust = state.pki().trust.as_deref().unwrap_or(authority.trust());
     let (mut waiting_for, mut absent_hosts) = (Vec::new(), Vec::new());
@@ -58,5 +60,6 @@ fn view(ctx: &RequestContext, state: &State) -> CaView {
         absent_hosts.extend(absent.map(|host| host.meta.name.clone()));
     }
     let (generation, phase) = (trust.epoch.generation, trust.epoch.phase);
-    CaView { generation, phase, ca_pem: roots_pem(trust), waiting_for, absent_hosts }
+    let operation = view::latest_operation(state, OperationSubject::Authority);
+    CaView { generation, phase, ca_pem: roots_pem(trust), waiting_for, absent_hosts, operation }
 }

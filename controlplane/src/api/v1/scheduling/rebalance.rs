@@ -6,6 +6,7 @@ use novacron_api::ProblemCode;
 use novacron_api::scheduling::rebalance::{ApplyRebalance, RebalancerView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::RebalanceCommand;
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::scheduler::rebalance::{self, PlanInputs};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::scheduling::rebalance::{RebalancePlan, RebalancerSettings};
@@ -14,6 +15,7 @@ use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
+use crate::api::v1::view;
 use crate::threads::run_blocking;
 
 pub(crate) fn group() -> RouteGroup {
@@ -124,5 +126,6 @@ fn respond(ctx: &RequestContext, state: &State) -> ApiResponse {
         stopped_because: rebalancer.stopped_because.clone(),
         moves_left: budget.moves,
         bytes_left: budget.bytes,
+        operation: view::latest_operation(state, OperationSubject::Rebalancer),
     })
 }

@@ -15,9 +15,9 @@ use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_api::volume::{CreateVolume, MoveVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_api::{Page, ProblemCode};
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::command::HostCommand;
+use novacron_controlplane_core::command::{HostCommand, OperationCommand};
 use novacron_controlplane_core::resources::host::Host;
-use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::store::default_project;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::unless_default;
@@ -71,7 +71,7 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
             && (query.all_projects || volume.is_in(ctx.project()))
             && ctx.caller.may(state, Verb::Read, AccessKind::Volumes, Some(&project_of(volume)))
     });
-    let view = |(on, volume): &(&Host, &Volume)| view(on, volume, state.volume_user(volume.id));
+    let view = |(on, volume): &(&Host, &Volume)| view(state, on, volume);
     let page = query.page.collect(wanted, |(_, volume)| volume.id, view);
     Ok(ApiResponse::ok(&page).read_from(&read))
 }
@@ -119,13 +119,13 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
         // volume has since been attached to a VM.
         let (host, existing) = existing.unwrap_or((host, &volume));
         return Ok(
-            ApiResponse::json(StatusCode::CREATED, &view(host, existing, user)).after(&state)
+            ApiResponse::json(StatusCode::CREATED, &view(&state, host, existing)).after(&state)
         );
     }
     check_capacity(&ctx, host, volume.pool.as_ref(), size).map_err(|e| e.with_spec_at("/spec"))?;
     if dry_run {
         check_quota(&ctx, host.meta.id, id, size).await?;
-        return Ok(ApiResponse::ok(&view(host, &volume, None)).after(&state));
+        return Ok(ApiResponse::ok(&view(&state, host, &volume)).after(&state));
     }
     let description = format!("creation of volume {} ({size}) requested", volume.name);
     let request = VolumeRequest::Create(volume);
@@ -185,8 +185,8 @@ async fn grow(ctx: &RequestContext, host: &Host, known: &Volume, size: ByteCount
 
 /// Move a detached volume to another pool.
 ///
-/// The copy continues in the background. Repeat the request, with the same idempotency key, until
-/// the response shows the volume in the new pool.
+/// The response names the operation that copies the volume. Until that ends, the volume cannot be
+/// attached, resized or deleted.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/move", operation_id = "move",
     params(("volume" = String, Path, description = "Id")),
     request_body = MoveVolume,
@@ -197,34 +197,26 @@ async fn grow(ctx: &RequestContext, host: &Host, known: &Volume, size: ByteCount
 async fn move_to_pool(ctx: RequestContext, Json(body): Json<MoveVolume>) -> ApiResult {
     let state = ctx.read_latest().await?.state;
     let (owner, known) = by_id(&state, ctx.project(), &ctx.target)?;
-    let (id, from, to) = (known.id, known.pool.clone(), body.pool);
+    let (volume, to) = (known.id, body.pool);
     let host = body.host.map_or(Ok(owner), |host| find::host(&state, &host))?;
-    let refuse = |cause: String| {
-        let detail = format!("cannot move volume {}: {cause}", known.name);
-        Err(ApiError::new(ProblemCode::Conflict, detail))
-    };
-    if host.meta.id != owner.meta.id && !state.is_shared_pool(from.as_ref()) {
-        return refuse(format!("it is on {owner}; move it to a shared pool first"));
+    let is_here = host.meta.id == owner.meta.id || state.is_shared_pool(to.as_ref());
+    if known.pool == to && is_here {
+        return respond(&state, volume, StatusCode::OK);
     }
-    if from == to {
-        return respond(&state, id, StatusCode::OK);
-    }
-    if let Some(vm) = state.volume_user(id) {
-        return refuse(format!("{vm} has claimed it"));
-    }
-    if let Some(pool) = from.iter().chain(&to).find(|pool| !host.can_use_pool(pool)) {
-        return refuse(format!("{host} cannot use pool {pool}"));
-    }
-    if ctx.previous_outcome(&state)?.is_none() {
+    if ctx.previous_outcome(&state)?.is_some() {
+        // A client may wait by repeating its request, and must then learn of a failure.
+        let latest = state.latest_operation_on(OperationSubject::Volume(volume));
+        if let Some(reason) = latest.and_then(|operation| operation.status.state.reason()) {
+            return Err(ApiError::new(ProblemCode::Conflict, reason.to_owned()));
+        }
+    } else if state.volume_move(volume).is_none() {
+        let command = OperationCommand::MoveVolume { volume, host: host.meta.id, to: to.clone() };
+        ctx.submit(command, true).await?;
         check_capacity(&ctx, host, to.as_ref(), known.size)?;
     }
-    let place = to.as_ref().map_or_else(|| host.to_string(), |pool| format!("pool {pool}"));
-    let description = format!("move of volume {} to {place} requested", known.name);
-    let request = VolumeRequest::Move { id, from, to: to.clone(), is_cancelled: false };
-    let has_moved = |found: Option<&Volume>| found.is_some_and(|volume| volume.pool == to);
-    let state = change_volume(&ctx, host.meta.id, description, request, has_moved).await?;
-    let is_done = has_moved(state.volume(id).map(|(_, volume)| volume));
-    respond(&state, id, if is_done { StatusCode::OK } else { StatusCode::ACCEPTED })
+    let change =
+        ctx.change(OperationCommand::MoveVolume { volume, host: host.meta.id, to }).await?;
+    respond(&change.state, volume, StatusCode::ACCEPTED)
 }
 
 /// Delete a detached volume and its data.
@@ -340,7 +332,6 @@ async fn change_volume(
     let request = CallRequest::Volume(request);
     match ctx.call_host(host, &request).await? {
         CallResponse::Done => {}
-        CallResponse::InProgress => return Ok(ctx.api.cluster.state()),
         CallResponse::Rejected(CallRejection::Rejected(reason)) => {
             return Err(ApiError::new(ProblemCode::Conflict, reason));
         }
@@ -402,14 +393,14 @@ fn by_id_or_name<'a>(
 
 fn respond(state: &State, id: VolumeId, status: StatusCode) -> ApiResult {
     let (host, volume) = state.volume(id).ok_or_else(|| find::missing("volume", id))?;
-    Ok(ApiResponse::json(status, &view(host, volume, state.volume_user(id))).after(state))
+    Ok(ApiResponse::json(status, &view(state, host, volume)).after(state))
 }
 
 fn project_of(volume: &Volume) -> Name {
     volume.project.clone().unwrap_or_else(default_project)
 }
 
-fn view(host: &Host, volume: &Volume, user: Option<&Vm>) -> VolumeView {
+fn view(state: &State, host: &Host, volume: &Volume) -> VolumeView {
     let is_local = |pool: &Name| host.status.pools.get(pool).is_some_and(|it| !it.is_shared);
     let host = volume.pool.as_ref().is_none_or(is_local).then_some(host);
     VolumeView {
@@ -423,6 +414,7 @@ fn view(host: &Host, volume: &Volume, user: Option<&Vm>) -> VolumeView {
             pool: volume.pool.clone(),
         },
         host: host.map(view::host_ref),
-        vm: user.map(view::vm_ref),
+        vm: state.volume_user(volume.id).map(view::vm_ref),
+        operation: view::latest_operation(state, OperationSubject::Volume(volume.id)),
     }
 }

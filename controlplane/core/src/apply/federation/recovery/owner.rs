@@ -19,6 +19,7 @@ use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::federation::recovery::{PlanMember, PlanProgress, RecoveryPlan, one_line};
+use crate::resources::operation::{OperationKind, OperationSubject};
 use crate::resources::vm::Vm;
 use crate::resources::vm::replica::ReplicaSet;
 use crate::store::Manifest;
@@ -167,12 +168,16 @@ impl Transaction<'_> {
         let request = self.applied.0;
         self.edit_progress(plan.meta.id, |progress| progress.request = request);
         self.record_request(plan, "sync");
+        self.begin_procedure(
+            OperationKind::SyncReplicas,
+            OperationSubject::RecoveryPlan(plan.meta.id),
+        );
         Ok(())
     }
 
     /// Begins a planned failover, unless one is in progress.
     pub(super) fn begin_failover(&mut self, plan: &RecoveryPlan) -> Result<(), Rejection> {
-        if is_failing_over(plan) {
+        if plan.is_handing_over() {
             return Ok(());
         }
         let action = if plan.status.is_failed_over() { "failback" } else { "failover" };
@@ -193,7 +198,7 @@ impl Transaction<'_> {
     }
 
     pub(super) fn cancel_failover(&mut self, plan: &RecoveryPlan) -> Result<(), Rejection> {
-        if !is_failing_over(plan) {
+        if !plan.is_handing_over() {
             return Err(conflict!("cannot cancel: this cluster is not handing {plan} over"));
         }
         let is_stopped = |member: &&PlanMember| {
@@ -204,6 +209,7 @@ impl Transaction<'_> {
             (status.progress.phase, status.startup) = (None, startup);
         });
         self.record_request(plan, "cancellation");
+        self.end_operation_on(OperationSubject::RecoveryPlan(plan.meta.id), self.cancelled());
         Ok(())
     }
 
@@ -241,7 +247,7 @@ impl Transaction<'_> {
             self.edit_progress(id, |progress| progress.former = former);
         }
         plan.status.members.iter().for_each(|member| self.refresh_member(&plan, member));
-        if let Some(plan) = self.recovery_plan(id).filter(|plan| is_failing_over(plan)).cloned() {
+        if let Some(plan) = self.recovery_plan(id).filter(|plan| plan.is_handing_over()).cloned() {
             self.advance_failover(&plan);
         }
     }
@@ -257,7 +263,7 @@ impl Transaction<'_> {
             return self.drop_members(plan.meta.id, |vm| vm == id);
         }
         new.vm = definition_of(vm, member.vm.delay_s);
-        let is_stopping = is_failing_over(plan) && !plan.status.progress.awaits_first_copy;
+        let is_stopping = plan.is_handing_over() && !plan.status.progress.awaits_first_copy;
         if is_stopping || plan.status.startup.iter().any(|step| step.vm == id) {
             new.vm.starts = member.vm.starts;
         }
@@ -370,12 +376,6 @@ fn check_size<'a>(specs: impl Iterator<Item = &'a VmSpec>) -> Result<(), Rejecti
         ));
     }
     Ok(())
-}
-
-fn is_failing_over(plan: &RecoveryPlan) -> bool {
-    let phase = plan.status.progress.phase;
-    plan.status.is_owner()
-        && matches!(phase, Some(RecoveryState::Stopping | RecoveryState::FinalSync))
 }
 
 fn check_idle_owner(plan: &RecoveryPlan, action: &str) -> Result<(), Rejection> {

@@ -23,6 +23,7 @@ use crate::resources::backup::restore::boot_test_spec;
 use crate::resources::event::EventKind;
 use crate::resources::federation::recovery::{PlanMember, PlanProgress, RecoveryPlan, StartStep};
 use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::operation::{OperationKind, OperationSubject};
 use crate::resources::vm::Vm;
 use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::replica::{Replica, format_minute};
@@ -261,6 +262,7 @@ impl Transaction<'_> {
             vms.join("; ")
         );
         self.record_ownership(plan, EventKind::RecoveryTakenOver, message);
+        self.begin_owner_change(plan.meta.id, epoch);
         self.edit_plan(plan.meta.id, |RecoveryPlan { status, .. }| {
             // A replica that is incomplete in a restored backup may be complete on its host.
             status.members.retain(|member| member.replica.is_some());
@@ -335,6 +337,10 @@ impl Transaction<'_> {
             (status.test_vms, status.startup) = (test_vms, startup);
         });
         self.record_request(plan, "test failover");
+        self.begin_procedure(
+            OperationKind::TestFailover,
+            OperationSubject::RecoveryPlan(plan.meta.id),
+        );
         Ok(())
     }
 
@@ -382,6 +388,13 @@ impl Transaction<'_> {
             self.set_power(vm, TargetState::Absent);
         }
         self.record_request(plan, "end of the test");
+        let subject = OperationSubject::RecoveryPlan(plan.meta.id);
+        if self
+            .open_operation_on(subject)
+            .is_some_and(|open| open.spec.kind == OperationKind::TestFailover)
+        {
+            self.end_operation_on(subject, self.cancelled());
+        }
         Ok(())
     }
 }
