@@ -1,23 +1,31 @@
 //! Registry of this member's live sessions with hosts and other members.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, RwLock};
+use std::time::{Duration, Instant};
+
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Bitrate, HostId};
 use novacron_transport::pba::PredictionBasis;
 use novacron_transport::{Body, Session, SessionError};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, RwLock};
-use std::time::Duration;
 
 /// Longer than the agent waits for libvirt, which compiles the guest's AppArmor profile twice for this.
 const SCREENSHOT_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// How long an address is said to have a wrong clock. Longer than a node waits between attempts.
+const WRONG_CLOCK_TTL: Duration = Duration::from_secs(5 * 60);
+/// Limit on those addresses, because their clients are not authenticated.
+const WRONG_CLOCKS_MAX: usize = 256;
 
 /// Sessions by peer; a newer session of the same peer replaces the older.
 #[derive(Debug, Clone, Default)]
 pub struct PeerSessions {
     sessions: Arc<RwLock<BTreeMap<Peer, Session>>>,
     arrivals: Arc<parking_lot::Mutex<BTreeSet<HostId>>>,
+    wrong_clocks: Arc<parking_lot::Mutex<BTreeMap<IpAddr, Instant>>>,
 }
 
 /// Error from an RPC to a peer.
@@ -45,6 +53,25 @@ impl PeerSessions {
         if let Peer::Host(host) = peer {
             self.arrivals.lock().insert(host);
         }
+    }
+
+    /// Records that a client at `address` took this member's certificate for expired or not yet valid.
+    pub(crate) fn record_wrong_clock(&self, address: IpAddr) {
+        let mut known = self.wrong_clocks.lock();
+        known.retain(|other, at| *other != address && at.elapsed() < WRONG_CLOCK_TTL);
+        if known.len() < WRONG_CLOCKS_MAX {
+            known.insert(address, Instant::now());
+        }
+    }
+
+    /// Lists the addresses from which that happened recently.
+    pub(crate) fn wrong_clocks(&self) -> Vec<IpAddr> {
+        let known = self.wrong_clocks.lock();
+        known
+            .iter()
+            .filter(|(_, at)| at.elapsed() < WRONG_CLOCK_TTL)
+            .map(|(address, _)| *address)
+            .collect()
     }
 
     /// Returns the hosts that have opened a session since the previous call.

@@ -105,6 +105,9 @@ pub enum IncomingPeer {
     Join(JoinExchange),
     /// A rejected connection, reported for the audit log. These reports are dropped under load.
     Rejected(RejectedPeer),
+    /// A client took our certificate for expired or not yet valid, and gave up before it was
+    /// authenticated. Its clock is wrong, or ours was. These reports are dropped under load.
+    WrongClock(SocketAddr),
     /// A session with a node of [another cluster](Endpoint::set_foreign_trust). Its
     /// [`Session::peer`] identifies a node only within [`Session::cluster`].
     Foreign(Session),

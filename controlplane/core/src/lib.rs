@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Each layer depends only on earlier ones: [`store`], [`resources`], [`audit`], [`command`],
-//! [`state`], [`constraints`], [`apply`], [`forecast`], [`scheduler`], [`controllers`] and
-//! [`conversion`].
+//! [`state`], [`constraints`], [`conditions`], [`apply`], [`forecast`], [`scheduler`],
+//! [`controllers`] and [`conversion`].
 
 #[macro_use]
 mod rejection;
@@ -19,6 +19,7 @@ mod rejection;
 pub mod apply;
 pub mod audit;
 pub mod command;
+pub mod conditions;
 pub mod constraints;
 pub mod controllers;
 pub mod conversion;

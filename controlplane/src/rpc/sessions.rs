@@ -148,6 +148,9 @@ impl SessionServer {
                 }
                 // A full queue drops the session, and the peer reconnects.
                 IncomingPeer::Foreign(session) => drop(self.foreign_sessions.try_send(session)),
+                IncomingPeer::WrongClock(from) => {
+                    self.peers.record_wrong_clock(from.ip().to_canonical());
+                }
                 IncomingPeer::Rejected(rejected) => {
                     let actor = Actor::Unknown { address: rejected.from.ip().to_string() };
                     self.auditor.record(actor, "session", rejected.reason.to_string());

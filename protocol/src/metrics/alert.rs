@@ -60,6 +60,8 @@ pub enum AlertCondition {
     ScheduleFailed,
     /// A connected host cannot use one of its storage pools, or a shared pool is full.
     PoolUnhealthy,
+    /// A resource is not in its desired state, in a way that no other built-in rule reports.
+    NotAsDesired,
 }
 
 // Conditions come from JSON, which cannot express NaN.

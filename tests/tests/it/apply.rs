@@ -144,7 +144,7 @@ fn output_of_get_applies_without_changes() -> Result<()> {
         wait::for_true("a blocked schedule", Duration::from_secs(60), || {
             Ok(run("schedule list")?.contains("blocked"))
         })?;
-        assert!(run("doctor")?.contains("1 schedule(s) are blocked: default/nightly"));
+        assert!(run("doctor")?.contains("schedule nightly is blocked: "));
         run("repository delete default").map(drop)
     })
 }

@@ -66,8 +66,8 @@ fn files_have_module_docs_and_bounded_length() {
 
 #[test]
 fn the_state_machine_imports_only_lower_layers() {
-    let layers = "rejection store resources outcome audit command state constraints apply \
-                  forecast scheduler controllers conversion";
+    let layers = "rejection store resources outcome audit command state constraints conditions \
+                  apply forecast scheduler controllers conversion";
     let layers = Vec::from_iter(layers.split(' '));
     check_product_sources(|path, text| {
         tidy::upward_imports("controlplane/core/src/", &layers, path, text)

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use novacron_protocol::version::{ALPN_FOREIGN, ALPN_JOIN, ALPN_SESSION, Version};
 use novacron_protocol::wire::hello::{HelloResponse, Peer};
+use quinn::TransportErrorCode;
 use quinn::crypto::rustls::HandshakeData;
+use rustls::AlertDescription;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -110,11 +112,21 @@ impl Acceptor {
     async fn admit(&self, incoming: driver::Incoming) -> Result<IncomingPeer, SessionError> {
         let lost = |error: quinn::ConnectionError| SessionError::Lost(error.to_string());
         let presented = self.core.identity.current().serial();
+        let from = incoming.remote_address();
         let quic = match incoming.accept().map_err(lost)?.established().await {
             Ok(quic) => quic,
             // TLS rejected the client, usually for its certificate.
             Err(quinn::ConnectionError::TransportError(error)) => {
                 return Err(SessionError::Closed(CloseReason::Violation(error.to_string())));
+            }
+            Err(quinn::ConnectionError::ConnectionClosed(close))
+                if close.error_code
+                    == TransportErrorCode::crypto(AlertDescription::CertificateExpired.into()) =>
+            {
+                let _ = self.incoming_tx.try_send(IncomingPeer::WrongClock(from));
+                return Err(SessionError::Lost(
+                    "the client's clock is outside the validity of our certificate".to_owned(),
+                ));
             }
             Err(error) => return Err(lost(error)),
         };

@@ -101,7 +101,7 @@ pub(crate) async fn accept_session(endpoint: &Endpoint) -> Session {
 pub(crate) async fn admitted(endpoint: &Endpoint) -> IncomingPeer {
     loop {
         match soon(endpoint.accept()).await.expect("the endpoint is open") {
-            IncomingPeer::Rejected(_) => {}
+            IncomingPeer::Rejected(_) | IncomingPeer::WrongClock(_) => {}
             incoming => return incoming,
         }
     }

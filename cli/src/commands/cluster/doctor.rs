@@ -10,13 +10,9 @@ use std::time::Duration;
 use checks::DoctorReport;
 use novacron_api::ProblemCode;
 use novacron_api::cluster::ClusterView;
-use novacron_api::cluster::doctor::{self, Finding};
-use novacron_api::ha::HaView;
-use novacron_api::host::HostView;
+use novacron_api::cluster::doctor::{self, CheckGrade, DoctorView, Finding};
 use novacron_api::identity::login::WhoAmI;
-use novacron_api::image::ImageView;
 use novacron_api::member::MemberView;
-use novacron_api::vm::VmView;
 use novacron_client::{ApiRequest, Client, ClientError, Endpoint};
 use novacron_protocol::Timestamp;
 
@@ -26,7 +22,7 @@ use crate::invocation::Invocation;
 use crate::{client, clock};
 
 pub(crate) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
- the\nleader, members, hosts and their versions, VMs, networks, images, schedules and backups.\nExits with status 1 if a check fails.";
+ the\nleader, the state of every resource that you may read, versions and alerts.\nExits with status 1 if a check fails.";
 
 /// Short retry timeout, so that diagnosing an unhealthy cluster stays fast.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -73,56 +69,18 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
     let seen: Vec<&ClusterView> = seen.iter().collect();
     report.push(doctor::leader(&seen));
     report.extend(doctor::leader_tasks(&seen));
-    let members = list_stale::<MemberView>(&client, "members", report);
-    if let Some(members) = &members {
-        report.extend(doctor::members(members));
-        report.push(checks::coverage(members, &context.endpoints));
-    }
-    let hosts = list_stale::<HostView>(&client, "hosts", report);
-    if let Some(hosts) = &hosts {
-        report.extend(doctor::hosts(hosts));
-    }
-    if let Some(vms) = list_stale::<VmView>(&client, "vms", report) {
-        report.push(doctor::vms(&vms));
-        report.extend(doctor::machine_types(&vms, hosts.as_deref().unwrap_or_default()));
-    }
-    if let Ok(networks) = client.list("/networks?consistency=stale") {
-        report.extend(doctor::networks(&networks.view));
-    }
-    if let Ok(ha) = client.get::<HaView>("/ha?consistency=stale") {
-        report.push(doctor::ha(&ha.view));
-    }
-    if let Some(images) = list_stale::<ImageView>(&client, "images", report) {
-        report.push(doctor::images(&images));
-    }
-    let all = "?consistency=stale&all_projects=true";
-    if let Ok(schedules) = client.list(&format!("/schedules{all}")) {
-        report.extend(doctor::schedules(&schedules.view));
-    }
-    if let Ok(backups) = client.list(&format!("/backups{all}")) {
-        report.extend(doctor::backups(&backups.view));
-    }
-    report.push(doctor::releases("this CLI", &seen, hosts.as_deref().unwrap_or_default()));
-}
-
-/// Lists all resources in `collection` from one member's possibly stale state, which works without
-/// a leader.
-fn list_stale<T: serde::de::DeserializeOwned>(
-    client: &Client,
-    collection: &'static str,
-    report: &mut DoctorReport,
-) -> Option<Vec<T>> {
-    match client.list::<T>(&format!("/{collection}?consistency=stale")) {
-        Ok(response) => Some(response.view),
-        Err(error) => {
-            report.push(Finding::fail(
-                collection,
-                format!("cannot list the {collection}: {error}"),
-                None,
-            ));
-            None
+    // A stale read also works without a leader.
+    match client.get::<DoctorView>("/cluster/doctor?consistency=stale") {
+        Ok(doctor) => {
+            report.extend(doctor.view.findings.into_iter().filter(|it| it.check != "leader"));
         }
+        Err(error) => report.push(checks::failure("cluster", error.into())),
     }
+    if let Ok(members) = client.list::<MemberView>("/members?consistency=stale") {
+        report.push(checks::coverage(&members.view, &context.endpoints));
+    }
+    let releases = doctor::releases("this CLI", seen.iter().map(|cluster| cluster.version.clone()));
+    report.extend(Some(releases).filter(|finding| finding.grade != CheckGrade::Ok));
 }
 
 fn examine_context(invocation: &Invocation, report: &mut DoctorReport) -> Option<Context> {

@@ -81,22 +81,6 @@ fn schedule_options_must_fit_the_action() {
     }
 }
 
-#[test]
-fn doctor_reports_damaged_backups() {
-    let backup = |state: &str| {
-        let backup = with_meta(json!({
-            "id": OPERATION, "name": state, "state": state, "vm": VM, "vm_name": "web1",
-            "vm_exists": true, "manifest": OPERATION, "protected": false, "disks": [], "size": 1,
-            "created_at": "2026-11-21T08:40:00.000Z", "taken_at": "2026-11-21T08:40:00.000Z",
-        }));
-        serde_json::from_value(backup).unwrap()
-    };
-    let check = novacron_api::cluster::doctor::backups;
-    assert_eq!(check(&[backup("complete")]), None);
-    let finding = check(&[backup("complete"), backup("damaged")]).unwrap();
-    assert_eq!(finding.text, "1 backup(s) are damaged: default/damaged");
-}
-
 /// Starts a fake API server on which the operation that creates VM web1 ends with the status
 /// `ending`.
 fn creating(authority: &FakeAuthority, ending: &'static str) -> FakeMember {
@@ -639,6 +623,11 @@ fn doctor_continues_after_an_unreachable_endpoint() {
                     "version": env!("CARGO_PKG_VERSION"),
                 }),
             ),
+            "/cluster/doctor" => {
+                let finding =
+                    json!({ "check": "hosts", "grade": "warn", "text": "no host has joined" });
+                FakeResponse::json(200, &json!({ "findings": [finding] }))
+            }
             "/auth/whoami" => {
                 let at = "2026-11-21T08:40:00.000Z";
                 let user = with_meta(json!({ "id": VM, "created_at": at, "spec": {} }));
@@ -652,9 +641,9 @@ fn doctor_continues_after_an_unreachable_endpoint() {
     let (text, outcome) = run(&authority, &[&gone, &member], "doctor");
     let text = text.replace(&gone.endpoint.to_string(), "[gone]");
     let grades: Vec<&str> = text.lines().filter_map(|line| line.split("  ").next()).collect();
-    assert!(text.contains("fail  endpoint  [gone]: connection refused"), "{text}");
-    assert!(text.contains("ok    leader    leader is m1"), "{text}");
-    assert!(text.contains("warn  hosts     no host has joined"), "{text}");
+    assert!(text.contains("fail  endpoint     [gone]: connection refused"), "{text}");
+    assert!(text.contains("ok    leader       leader is m1"), "{text}");
+    assert!(text.contains("warn  hosts        no host has joined"), "{text}");
     assert!(grades.contains(&"ok") && outcome.unwrap_err().exit_code() == 1);
     let (json, _) = run(&authority, &[&member], "doctor -o json");
     let value: Value = serde_json::from_str(&json).unwrap();

@@ -4,9 +4,7 @@
 //! rule from [`AlertEvaluator::start_round`], passes the results to [`AlertEvaluator::evaluate`],
 //! and ends with [`maintain`]. Timers are not replicated, so they restart with a new leader.
 
-mod backup;
 mod condition;
-mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,6 +16,7 @@ use novacron_protocol::{LogIndex, Millis, Name, Timestamp, UtcTime};
 
 use self::condition::Findings;
 use crate::command::{AlertCommand, Command};
+use crate::conditions::{CONDITIONS, GENERAL_RULE, Survey};
 use crate::resources::alert::{AlertRule, FiringAlert, RULE_ALERTS_MAX, overflow_labels};
 use crate::resources::host::Host;
 use crate::state::State;
@@ -63,7 +62,9 @@ impl AlertEvaluator {
             if progress.rounds_to_skip == 0 {
                 progress.rounds_to_skip = match rule.spec.condition {
                     AlertCondition::Forecast { .. } | AlertCondition::Deviation { .. } => 20,
-                    AlertCondition::Absence { .. } | AlertCondition::BackupOverdue => 4,
+                    AlertCondition::Absence { .. }
+                    | AlertCondition::BackupOverdue
+                    | AlertCondition::NotAsDesired => 4,
                     _ => 1,
                 };
                 due.push(rule);
@@ -110,10 +111,11 @@ impl AlertEvaluator {
         };
         let (findings, grace) = match &rule.spec.condition {
             AlertCondition::HostUnreachable => (unreachable_hosts(state, &sites), Duration::ZERO),
-            AlertCondition::BackupFailed => (backup::failed(state), Duration::ZERO),
-            AlertCondition::BackupOverdue => (backup::overdue(state, at), Duration::ZERO),
-            AlertCondition::ScheduleFailed => (backup::failed_schedules(state), Duration::ZERO),
-            AlertCondition::PoolUnhealthy => (pool::unhealthy(state), Duration::ZERO),
+            AlertCondition::BackupFailed => conditions(state, at, "backup-failed"),
+            AlertCondition::BackupOverdue => conditions(state, at, "backup-overdue"),
+            AlertCondition::ScheduleFailed => conditions(state, at, "schedule-failed"),
+            AlertCondition::PoolUnhealthy => conditions(state, at, "pool-unhealthy"),
+            AlertCondition::NotAsDesired => conditions(state, at, GENERAL_RULE),
             AlertCondition::RuleFailure => (self.failures(), Duration::ZERO),
             other => {
                 let mut findings = condition::check(other, results, firing, state, at);
@@ -254,6 +256,21 @@ fn new_alert(rule: &AlertRule, labels: SeriesLabels, detail: &str, at: Timestamp
     }
     let (rule, severity) = (rule.meta.name.clone(), rule.spec.severity);
     Alert { rule, severity, labels, summary, started_at: UtcTime(at), ended_at: None }
+}
+
+/// Finds the conditions that the built-in `rule` reports. They resolve without a grace period.
+fn conditions(state: &State, now: Timestamp, rule: &str) -> (Findings, Duration) {
+    let (survey, mut findings) = (Survey { state, now, includes: &|_| true }, Findings::new());
+    for kind in CONDITIONS.iter().filter(|kind| kind.rule == Some(rule)) {
+        for condition in kind.find(&survey) {
+            let mut labels = condition.labels();
+            labels.extend(
+                (rule == GENERAL_RULE).then(|| ("condition".to_owned(), kind.name.to_owned())),
+            );
+            findings.insert(labels, Some(condition.message));
+        }
+    }
+    (findings, Duration::ZERO)
 }
 
 fn is_unreachable(host: &Host) -> bool {

@@ -1,8 +1,10 @@
 //! Queries on alert rules, firing alerts, silences and receivers.
 
+use novacron_protocol::cluster::upgrade::{Upgrade, UpgradeNode, UpgradeNodeId, UpgradePhase};
 use novacron_protocol::metrics::alert::{Alert, ReceiverSpec};
 use novacron_protocol::metrics::query::{LabelMatcher, SeriesLabels};
-use novacron_protocol::{Digest, Labels, LogIndex, Name, ObjectId, Timestamp};
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::{Digest, Labels, LogIndex, Millis, Name, ObjectId, Timestamp};
 use uuid::Uuid;
 
 use super::State;
@@ -10,8 +12,12 @@ use crate::resources::alert::defaults::built_in_rules;
 use crate::resources::alert::{AlertOutbox, AlertRule, FiringAlert};
 use crate::resources::host::Host;
 use crate::resources::identity::secret::SecretSpec;
+use crate::resources::operation::OperationSubject;
 use crate::resources::vm::Vm;
 use crate::store::{DEFAULT_PROJECT, Metadata, Object, default_project};
+
+/// How long the rule `leader-changes` counts an election.
+const LEADER_CHANGES_WINDOW: Millis = Millis(15 * 60_000);
 
 impl State {
     /// The stored and built-in alert rules, in id order.
@@ -73,11 +79,48 @@ impl State {
         }
     }
 
-    /// Whether a silence that is active at `at` matches `alert`.
+    /// Whether planned work causes `alert`, or a silence that is active at `at` matches it.
     pub fn is_silenced(&self, alert: &Alert, at: Timestamp) -> bool {
         let labels = self.routing_labels(alert);
         let mut silences = self.resources.silences.iter().map(|silence| &silence.spec);
         silences.any(|silence| silence.is_active(at) && matches_all(&silence.matchers, &labels))
+            || self.is_planned(alert, at)
+    }
+
+    /// Whether `host` may be away on purpose: it is cordoned and has no VM that should be on, or an
+    /// upgrade is restarting it.
+    pub fn is_in_maintenance(&self, host: &Host) -> bool {
+        let is_off =
+            |vm: &Vm| matches!(vm.status.target, TargetState::Stopped | TargetState::Absent);
+        (host.spec.cordon.is_some() && self.vms_on(host.meta.id).all(is_off))
+            || self.is_being_upgraded(|node| node.id == UpgradeNodeId::Host(host.meta.id))
+    }
+
+    fn is_being_upgraded(&self, is_selected: impl Fn(&UpgradeNode) -> bool) -> bool {
+        let is_restarting = |upgrade: &&Upgrade| {
+            matches!(upgrade.phase, UpgradePhase::Installing | UpgradePhase::RollingBack)
+        };
+        self.upgrade()
+            .filter(is_restarting)
+            .is_some_and(|upgrade| upgrade.wave_nodes().any(is_selected))
+    }
+
+    fn is_planned(&self, alert: &Alert, at: Timestamp) -> bool {
+        match alert.rule.as_str() {
+            "host-unreachable" | "host-metrics-absent" | "link-loss" | "link-rtt" => {
+                self.alert_host(&alert.labels).is_some_and(|host| self.is_in_maintenance(host))
+            }
+            "member-unreachable" => self.is_being_upgraded(|node| {
+                matches!(node.id, UpgradeNodeId::Member(_))
+                    && alert.labels.get("peer").is_some_and(|peer| peer == node.name.as_str())
+            }),
+            "leader-changes" => {
+                self.latest_operation_on(OperationSubject::Upgrade).is_some_and(|upgrade| {
+                    upgrade.status.finished_at.is_none_or(|end| at <= end + LEADER_CHANGES_WINDOW)
+                })
+            }
+            _ => false,
+        }
     }
 
     /// Lists the receivers that should have an alert at `at`, but for which it was not queued.

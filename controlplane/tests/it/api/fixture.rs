@@ -490,7 +490,7 @@ async fn accept_peers(
                 let admission = admission.clone();
                 tokio::spawn(async move { Box::pin(admission.handle(exchange)).await });
             }
-            IncomingPeer::Session(_) | IncomingPeer::Rejected(_) => {}
+            IncomingPeer::Session(_) | IncomingPeer::Rejected(_) | IncomingPeer::WrongClock(_) => {}
         }
     }
 }

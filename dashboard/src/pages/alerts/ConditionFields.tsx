@@ -28,6 +28,7 @@ const TYPES: { label: string; initial: Condition }[] = [
   { label: "A VM is past its recovery point objective", initial: { type: "backup-overdue" } },
   { label: "A schedule failed", initial: { type: "schedule-failed" } },
   { label: "A storage pool is failing", initial: { type: "pool-unhealthy" } },
+  { label: "A resource is not as desired", initial: { type: "not-as-desired" } },
   { label: "Another rule cannot be evaluated", initial: { type: "rule-failure" } },
 ];
 

@@ -12,9 +12,23 @@ type Problem = Schema<"OverviewProblem">;
 const COLLAPSED_COUNT = 4;
 
 function problemPath({ kind, name, project }: Problem): string {
-  if (kind === "vm" && project) return paths.vm({ name, project });
-  if (kind === "host") return paths.host(name);
-  return kind === "alert" ? paths.alerts() : paths.cluster();
+  const object = { name, project: project ?? "default" };
+  const links: Record<Problem["kind"], string> = {
+    cluster: paths.cluster(),
+    member: paths.cluster(),
+    host: paths.host(name),
+    alert: paths.alerts(),
+    vm: paths.vm(object),
+    "instance-group": paths.group(object),
+    "recovery-plan": paths.federation("recovery"),
+    network: paths.network(name),
+    pool: paths.pools(),
+    image: paths.images(),
+    schedule: paths.schedule(object),
+    repository: paths.backups("repositories"),
+    backup: paths.backup(object),
+  };
+  return links[kind];
 }
 
 /** Lists the most severe of `total` problems, each with a link to its subject. */
@@ -40,7 +54,7 @@ export function Problems({ problems, total }: { problems: Problem[]; total: numb
             <Link className="truncate" to={problemPath(problem)}>
               {problem.name}
             </Link>
-            <p>{problem.message}</p>
+            <p title={problem.hint ?? undefined}>{problem.message}</p>
           </li>
         ))}
       </ul>

@@ -43,9 +43,12 @@ pub struct OverviewProblem {
     pub kind: ProblemSubject,
     /// Name of the affected object, or of the alert's rule.
     pub name: Name,
-    /// The project of the affected VM.
+    /// `null` if the cluster owns the object.
     pub project: Option<Name>,
     pub message: String,
+    /// What to do about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
 }
 
 /// The kind of object that has a problem.
@@ -58,6 +61,14 @@ pub enum ProblemSubject {
     Host,
     Alert,
     Vm,
+    InstanceGroup,
+    RecoveryPlan,
+    Network,
+    Pool,
+    Image,
+    Schedule,
+    Repository,
+    Backup,
 }
 
 /// Totals of the selected VMs.

@@ -45,7 +45,7 @@ fn doctor_names_a_vm_with_a_deprecated_machine_type() -> Result<()> {
         lab.create_vm(&format!("{base}\nname = 'recent'"))?;
         lab.create_vm(&format!("{base}\nname = 'dated'\nmachine = '{old}'"))?;
         let report = lab.cli().run_line("doctor")?;
-        assert!(report.contains(&format!("machine type of dated ({old})\n")), "{report}");
+        assert!(report.contains(&format!("machine type of VM dated ({old})\n")), "{report}");
         Ok(())
     })
 }

@@ -31,9 +31,9 @@ fn render_finding(finding: &Finding, colour: Colour) -> String {
         CheckGrade::Warn => Tone::Warn.paint("warn", colour),
         CheckGrade::Fail => Tone::Bad.paint("fail", colour),
     };
-    let line = format!("{grade}  {:<9} {}\n", finding.check, one_line(&finding.text));
+    let line = format!("{grade}  {:<12} {}\n", finding.check, one_line(&finding.text));
     match &finding.hint {
-        Some(hint) => format!("{line}      {:<9} hint: {}\n", "", one_line(hint)),
+        Some(hint) => format!("{line}      {:<12} hint: {}\n", "", one_line(hint)),
         None => line,
     }
 }
@@ -100,8 +100,7 @@ pub(super) fn coverage(members: &[MemberView], endpoints: &[Endpoint]) -> Findin
 
 #[cfg(test)]
 mod tests {
-    use novacron_api::cluster::doctor::{hosts, leader, leader_tasks, members, releases};
-    use novacron_api::host::HostView;
+    use novacron_api::cluster::doctor::{leader, leader_tasks, releases};
 
     use super::*;
     use crate::testing::with_meta;
@@ -124,18 +123,6 @@ mod tests {
             "id": id, "name": format!("m{id}"), "role": role, "leader": id == 1,
             "cluster_address": "10.0.0.1:7410", "api_address": format!("10.0.0.{id}:7411"),
             "created_at": "2026-11-20T08:40:01.000Z",
-        })))
-        .unwrap()
-    }
-
-    fn host(id: u32, connectivity: &str, cordon: Option<&str>) -> HostView {
-        let amounts = json!({ "cpus": 1, "memory": 1, "disk": 1 });
-        serde_json::from_value(with_meta(json!({
-            "id": format!("0192ab00-0000-7000-8000-0000000000{id:02}"), "name": format!("h{id}"),
-            "connectivity": connectivity, "connectivity_since": "2026-11-21T08:37:00.000Z",
-            "spec": { "cordon": cordon }, "agent_version": "0.0.9", "hypervisor": null, "capacity": null,
-            "allocated": amounts, "free": amounts, "labels": {}, "vms": 0,
-            "created_at": "2026-11-20T08:37:00.000Z", "etag": 1,
         })))
         .unwrap()
     }
@@ -163,10 +150,9 @@ mod tests {
     fn healthy_cluster_passes_all_checks() {
         let own = cluster(Some(1), env!("CARGO_PKG_VERSION"));
         let url: Endpoint = "https://10.0.0.1:7411".parse().unwrap();
-        let three = [member(1, "voter"), member(2, "voter"), member(3, "voter")];
         let mut findings = vec![endpoint(&url, &own, -900), leader(&[&own, &own])];
-        findings.extend(members(&three));
-        findings.push(releases("this CLI", &[&own], &[]));
+        findings.push(coverage(&[member(1, "voter")], std::slice::from_ref(&url)));
+        findings.push(releases("this CLI", [own.version.clone()]));
         assert!(findings.iter().all(|finding| finding.grade == CheckGrade::Ok), "{findings:?}");
         assert!(render(findings).ends_with("\nall checks passed\n"));
     }
@@ -177,50 +163,31 @@ mod tests {
         let lost = cluster(None, "0.0.8");
         let url: Endpoint = "https://10.0.0.1:7411".parse().unwrap();
         let two = [member(1, "voter"), member(2, "learner")];
-        let mut findings = vec![
+        let findings = vec![
             endpoint(&url, &own, 61_000),
             endpoint(&url, &own, -7_000),
             leader(&[&own, &lost]),
             leader(&[&lost]),
             coverage(&two, std::slice::from_ref(&url)),
-            releases("this CLI", &[&own], &[host(1, "connected", None)]),
+            releases("this CLI", ["0.0.8", "0.0.9"].map(str::to_owned)),
         ];
-        findings.extend(members(&two));
-        findings.extend(hosts(&[]));
-        findings.extend(hosts(&[
-            host(1, "down", Some("x")),
-            host(2, "disconnected", Some("x")),
-            host(3, "joining", Some("x")),
-        ]));
         assert!(findings.iter().all(|finding| finding.hint.is_some()), "{findings:?}");
         let text = render(findings).replace(env!("CARGO_PKG_VERSION"), "[release]");
         insta::assert_snapshot!(text, @r"
-        warn  endpoint  https://10.0.0.1:7411 is m1, whose clock is 61 s ahead of this machine's
-                        hint: synchronize both clocks with NTP; certificate validation depends on them
-        warn  endpoint  https://10.0.0.1:7411 is m1, whose clock is 7 s behind this machine's
-                        hint: synchronize both clocks with NTP; certificate validation depends on them
-        warn  leader    leader is m1, but some reachable members disagree
-                        hint: an election may be in progress; retry in a few seconds
-        fail  leader    no reachable member knows a leader; the cluster is read-only
-                        hint: a quorum of members must be running and able to reach each other over UDP
-        warn  failover  the context file has 1 endpoint(s) for 2 members
-                        hint: add the missing endpoints with `novacron cluster endpoints --save`
-        warn  releases  this CLI is release [release], but other components run 0.0.8, 0.0.9
-                        hint: an upgrade may be in progress; adjacent releases are compatible
-        warn  members   1 of 2 members vote; m2 is learner
-                        hint: a learner is promoted once it has caught up; check that it is running
-        warn  members   1 voter(s) cannot tolerate a member failure
-                        hint: add members with `novacron member add`
-        warn  hosts     no host has joined
-                        hint: `novacron token create --role host`, then `novacron-agent join` on the host
-        fail  hosts     1 of 3 hosts are down: h1
-                        hint: restart the hosts, or remove them with `novacron host delete NAME --lost`
-        warn  hosts     2 of 3 hosts are unreachable: h2 (disconnected), h3 (joining); their VMs may still be running
-                        hint: check that novacron-agent is running and can reach the members over UDP; if a host is definitely powered off, run `novacron host confirm-down NAME`
-        warn  hosts     every host is cordoned, so new VMs cannot be placed
-                        hint: `novacron host uncordon NAME`
+        warn  endpoint     https://10.0.0.1:7411 is m1, whose clock is 61 s ahead of this machine's
+                           hint: synchronize both clocks with NTP; certificate validation depends on them
+        warn  endpoint     https://10.0.0.1:7411 is m1, whose clock is 7 s behind this machine's
+                           hint: synchronize both clocks with NTP; certificate validation depends on them
+        warn  leader       leader is m1, but some reachable members disagree
+                           hint: an election may be in progress; retry in a few seconds
+        fail  leader       no reachable member knows a leader; the cluster is read-only
+                           hint: a quorum of members must be running and able to reach each other over UDP
+        warn  failover     the context file has 1 endpoint(s) for 2 members
+                           hint: add the missing endpoints with `novacron cluster endpoints --save`
+        warn  releases     this CLI is release [release], but other components run 0.0.8, 0.0.9
+                           hint: an upgrade may be in progress; adjacent releases are compatible
 
-        2 failure(s), 10 warning(s)
+        1 failure(s), 5 warning(s)
         ");
     }
 

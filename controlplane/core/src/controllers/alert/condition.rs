@@ -71,6 +71,7 @@ pub fn queries(condition: &AlertCondition, at: Timestamp) -> Vec<(SeriesQuery, Q
         | AlertCondition::BackupFailed
         | AlertCondition::BackupOverdue
         | AlertCondition::PoolUnhealthy
+        | AlertCondition::NotAsDesired
         | AlertCondition::ScheduleFailed => Vec::new(),
     }
 }
@@ -158,6 +159,7 @@ pub(super) fn check(
             | AlertCondition::BackupFailed
             | AlertCondition::BackupOverdue
             | AlertCondition::PoolUnhealthy
+            | AlertCondition::NotAsDesired
             | AlertCondition::ScheduleFailed => None,
         })
     };

@@ -95,6 +95,7 @@ fn cluster_rules() -> Vec<Row> {
     let lag = above(query("member_export_lag_seconds", Last), None, 900.0);
     vec![
         ("host-unreachable", Critical, 1, "Contact is lost", AlertCondition::HostUnreachable),
+        ("not-as-desired", Warning, 10, "A resource needs attention", AlertCondition::NotAsDesired),
         ("host-metrics-absent", Warning, 5, "The host is connected but sends no metrics", silent),
         ("host-clock", Warning, 10, "The host's clock is wrong", clock),
         ("link-loss", Warning, 15, "The host's DWCP link is losing packets", loss),

@@ -1,6 +1,6 @@
 //! Handler for `/overview`: the fleet's problems, capacity, use and activity in one response.
 
-mod problems;
+pub(super) mod problems;
 mod usage;
 
 use std::collections::BTreeMap;

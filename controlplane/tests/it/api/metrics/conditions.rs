@@ -7,6 +7,7 @@ use novacron_controlplane::telemetry::query::{QueryScope, QueryService};
 use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::controllers::alert::{AlertEvaluator, queries};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{
     BatchBuilder, Metric, MetricKind, SeriesKey, Tier, TimeSpan, catalog,
@@ -35,6 +36,7 @@ impl RuleLab {
     fn start() -> Self {
         let member = TestMember::start();
         let (host, vm) = (member.host("h1"), member.create_vm("web", member.image("tiny")));
+        member.run_vm(vm, host, VmState::Running);
         eventually(|| member.telemetry.readers().pop());
         let midnight = (member.clock.timestamp().0 / 60_000).next_multiple_of(DAY);
         Self { member, host, vm, midnight }
@@ -135,7 +137,9 @@ fn built_in_rules_fire_beyond_their_limits_and_resolve_within_them() {
     let lab = RuleLab::start();
     let rules = lab.member.state().alert_rules();
     let mut names: Vec<String> = rules.iter().map(|rule| rule.meta.name.to_string()).collect();
-    names.retain(|name| name != "host-unreachable" && name != "rule-failure");
+    names.retain(|name| {
+        !["host-unreachable", "rule-failure", "not-as-desired"].contains(&name.as_str())
+    });
     names.retain(|name| {
         !name.starts_with("backup-") && name != "schedule-failed" && name != "pool-unhealthy"
     });

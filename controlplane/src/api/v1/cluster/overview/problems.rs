@@ -1,19 +1,18 @@
-//! Finds the conditions in the cluster state that need an operator's attention.
+//! Selects the conditions and alerts that a caller may see.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use novacron_api::cluster::overview::{OverviewProblem, ProblemSubject};
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::constraints::rules::{RuleViolation, violations_of};
-use novacron_controlplane_core::resources::host::Host;
-use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
+use novacron_controlplane_core::conditions::{CONDITIONS, Condition, ConditionType, Survey};
+use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::resources::{ResourceId, ResourceKind};
 use novacron_protocol::Name;
-use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::metrics::alert::AlertSeverity::{self, Critical, Info, Warning};
+use novacron_protocol::identity::project::{ProjectSpec, unless_default};
+use novacron_protocol::metrics::alert::AlertSeverity;
 use novacron_protocol::metrics::query::SeriesLabels;
-use novacron_protocol::vm::VmStatus;
 
 use crate::api::request::RequestContext;
 
@@ -24,45 +23,109 @@ pub(super) fn list(
     projects: &BTreeSet<&Name>,
     vms: &[&Vm],
 ) -> Vec<OverviewProblem> {
-    let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, None);
-    let (sees_hosts, sees_alerts) = (may_read(AccessKind::Hosts), may_read(AccessKind::Alerts));
-    let mut all: Vec<_> = vms.iter().filter_map(|vm| of_vm(state, vm, sees_hosts)).collect();
-    let violations = violations_of(state, vms.iter().copied());
-    all.extend(violations.iter().filter_map(|it| of_violation(state, it)));
-    if sees_hosts {
-        all.extend(state.hosts().filter_map(of_host));
+    let is_selected = |project: &Name| projects.contains(project);
+    let mut all = Vec::new();
+    for (kind, conditions) in visible_conditions(ctx, state, &is_selected) {
+        all.extend(conditions.into_iter().map(|condition| OverviewProblem {
+            severity: kind.urgency.severity(),
+            kind: subject(condition.object),
+            hint: Some(hint(kind, &condition)),
+            name: condition.name,
+            project: condition.project,
+            message: condition.message,
+        }));
     }
-    for network in state.networks().filter(|_| sees_hosts && may_read(AccessKind::Networks)) {
-        for failure in state.network_status(network).failures {
-            let message =
-                format!("host {} cannot set up {network}: {}", failure.host, failure.error);
-            all.push(problem(Warning, ProblemSubject::Host, &failure.host, message));
-        }
+    // Other callers get one problem for the host instead of one for each of its VMs.
+    if !ctx.caller.may(state, Verb::Read, AccessKind::Hosts, None) {
+        let cut_off =
+            vms.iter().filter(|vm| state.host_of(vm).is_some_and(|host| !host.is_connected()));
+        all.extend(cut_off.map(|vm| OverviewProblem {
+            severity: AlertSeverity::Critical,
+            kind: ProblemSubject::Vm,
+            name: vm.meta.name.clone(),
+            project: Some(vm.meta.project.clone()),
+            message: format!("the host of {vm} is unreachable"),
+            hint: None,
+        }));
     }
-    if may_read(AccessKind::Members) {
-        for member in state.members().filter(|it| it.status.unreachable_since.is_some()) {
-            let message = format!("{member} is unreachable");
-            all.push(problem(Critical, ProblemSubject::Member, &member.meta.name, message));
-        }
-    }
-    if let Some((cluster, disarmed)) = state.cluster().zip(state.disarmed())
-        && may_read(AccessKind::Ha)
-    {
-        let message = format!("automatic failover is disarmed: {}", disarmed.reason);
-        all.push(problem(Warning, ProblemSubject::Cluster, &cluster.name, message));
-    }
-    let now = ctx.api.clock.timestamp();
-    for alert in state.alerts().map(|it| &it.alert).filter(|it| !state.is_silenced(it, now)) {
-        let project = state.alert_vm(&alert.labels).map(|vm| &vm.meta.project);
-        let is_listed = sees_hosts && alert.rule.as_str() == "host-unreachable";
-        if !is_listed && project.map_or(sees_alerts, |it| projects.contains(it)) {
-            let message = alert_message(&alert.labels, &alert.summary);
-            let found = problem(alert.severity, ProblemSubject::Alert, &alert.rule, message);
-            all.push(OverviewProblem { project: project.cloned(), ..found });
-        }
-    }
+    all.extend(other_alerts(ctx, state, &is_selected));
     all.sort_by_key(|it| (Reverse(it.severity), it.kind));
     all
+}
+
+/// Pairs each type of condition with the resources in it that the caller may read.
+pub(in crate::api::v1) fn visible_conditions(
+    ctx: &RequestContext,
+    state: &State,
+    is_selected: &dyn Fn(&Name) -> bool,
+) -> Vec<(&'static ConditionType, Vec<Condition>)> {
+    let (now, projects) = (ctx.api.clock.timestamp(), state.store::<ProjectSpec>());
+    let find = |kind: &'static ConditionType| {
+        let may_read = |project| ctx.caller.may(state, Verb::Read, kind.access, project);
+        // Checking each project once is far cheaper than checking each resource.
+        let names =
+            projects.iter().map(|project| &project.meta.name).filter(|name| is_selected(name));
+        let readable: BTreeSet<_> =
+            names.map(Some).chain([None]).filter(|project| may_read(*project)).collect();
+        (kind, kind.find(&Survey { state, now, includes: &|project| readable.contains(&project) }))
+    };
+    CONDITIONS.iter().map(find).collect()
+}
+
+/// Fills the resource's name and project into the hint of its condition.
+pub(in crate::api::v1) fn hint(
+    kind: &ConditionType,
+    Condition { name, project, .. }: &Condition,
+) -> String {
+    let option =
+        project.as_ref().and_then(unless_default).map(|project| format!(" --project {project}"));
+    kind.hint.replace("NAME", &format!("{name}{}", option.unwrap_or_default()))
+}
+
+/// Lists the alerts that are not silenced, except those that repeat a condition.
+pub(in crate::api::v1) fn other_alerts(
+    ctx: &RequestContext,
+    state: &State,
+    is_selected: &dyn Fn(&Name) -> bool,
+) -> Vec<OverviewProblem> {
+    let now = ctx.api.clock.timestamp();
+    let problems = state.alerts().map(|firing| &firing.alert).filter_map(|alert| {
+        let project = state.alert_vm(&alert.labels).map(|vm| &vm.meta.project);
+        let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, project);
+        let is_repeated = CONDITIONS
+            .iter()
+            .any(|kind| kind.rule == Some(alert.rule.as_str()) && may_read(kind.access));
+        let is_visible = project.map_or_else(
+            || may_read(AccessKind::Alerts),
+            |project| is_selected(project) && may_read(AccessKind::Vms),
+        );
+        (is_visible && !is_repeated && !state.is_silenced(alert, now)).then(|| OverviewProblem {
+            severity: alert.severity,
+            kind: ProblemSubject::Alert,
+            name: alert.rule.clone(),
+            project: project.cloned(),
+            message: alert_message(&alert.labels, &alert.summary),
+            hint: None,
+        })
+    });
+    problems.collect()
+}
+
+fn subject(object: Option<ResourceId>) -> ProblemSubject {
+    match object.map(ResourceId::kind) {
+        Some(ResourceKind::Member) => ProblemSubject::Member,
+        Some(ResourceKind::Host) => ProblemSubject::Host,
+        Some(ResourceKind::Vm) => ProblemSubject::Vm,
+        Some(ResourceKind::InstanceGroup) => ProblemSubject::InstanceGroup,
+        Some(ResourceKind::RecoveryPlan) => ProblemSubject::RecoveryPlan,
+        Some(ResourceKind::Network) => ProblemSubject::Network,
+        Some(ResourceKind::Pool) => ProblemSubject::Pool,
+        Some(ResourceKind::Image) => ProblemSubject::Image,
+        Some(ResourceKind::Schedule) => ProblemSubject::Schedule,
+        Some(ResourceKind::Repository) => ProblemSubject::Repository,
+        Some(ResourceKind::Backup) => ProblemSubject::Backup,
+        _ => ProblemSubject::Cluster,
+    }
 }
 
 /// Puts an alert's labels before its summary, except those that another label implies.
@@ -77,52 +140,6 @@ fn alert_message(labels: &SeriesLabels, summary: &str) -> String {
         }
     }
     if parts.is_empty() { summary.to_owned() } else { format!("{}: {summary}", parts.join(", ")) }
-}
-
-fn of_vm(state: &State, vm: &Vm, sees_hosts: bool) -> Option<OverviewProblem> {
-    let observed = state.observed(vm);
-    let (severity, message) = match (vm.display_status(&observed), observed) {
-        (VmStatus::Failed, ObservedState::Known { reason, .. }) => {
-            (Critical, format!("{vm} has failed: {reason}"))
-        }
-        (VmStatus::Pending, _) => (Warning, format!("{vm} is waiting for a suitable host")),
-        // Other callers get one problem for the host instead of one for each of its VMs.
-        _ if !sees_hosts && !state.host_of(vm)?.is_connected() => {
-            (Critical, format!("the host of {vm} is unreachable"))
-        }
-        _ => return None,
-    };
-    let project = Some(vm.meta.project.clone());
-    Some(OverviewProblem {
-        project,
-        ..problem(severity, ProblemSubject::Vm, &vm.meta.name, message)
-    })
-}
-
-fn of_violation(state: &State, violation: &RuleViolation) -> Option<OverviewProblem> {
-    let (vm, host) = (state.vm(violation.vm)?, state.host(violation.host)?);
-    let message = format!("{vm} breaks a placement rule on {host}: {}", violation.conflict);
-    let found = problem(Warning, ProblemSubject::Vm, &vm.meta.name, message);
-    Some(OverviewProblem { project: Some(vm.meta.project.clone()), ..found })
-}
-
-fn of_host(host: &Host) -> Option<OverviewProblem> {
-    let (severity, condition) = match host.status.connectivity {
-        Connectivity::Connected => return None,
-        Connectivity::Joining => (Info, "has joined, but its agent has not connected"),
-        Connectivity::Disconnected => (Critical, "is unreachable"),
-        Connectivity::Down => (Critical, "is down"),
-    };
-    Some(problem(severity, ProblemSubject::Host, &host.meta.name, format!("{host} {condition}")))
-}
-
-fn problem(
-    severity: AlertSeverity,
-    kind: ProblemSubject,
-    name: &Name,
-    message: String,
-) -> OverviewProblem {
-    OverviewProblem { severity, kind, name: name.clone(), project: None, message }
 }
 
 #[cfg(test)]

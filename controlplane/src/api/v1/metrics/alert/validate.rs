@@ -50,6 +50,7 @@ pub(super) fn rule(spec: AlertRuleSpec) -> Result<AlertRuleSpec, ApiError> {
         | AlertCondition::BackupFailed
         | AlertCondition::BackupOverdue
         | AlertCondition::PoolUnhealthy
+        | AlertCondition::NotAsDesired
         | AlertCondition::ScheduleFailed => {}
     }
     Ok(spec)

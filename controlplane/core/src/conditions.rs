@@ -1,0 +1,221 @@
+//! The table of conditions: the ways in which a resource can differ from its desired state.
+//!
+//! Alerts, `novacron doctor` and the overview's problems all come from it.
+
+mod checks;
+
+use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::metrics::alert::AlertSeverity;
+use novacron_protocol::metrics::query::SeriesLabels;
+use novacron_protocol::{Name, Timestamp};
+
+use crate::resources::{Kind, ResourceId};
+use crate::state::State;
+use crate::store::{Object, Spec};
+
+/// The built-in alert rule for the conditions that have no rule of their own.
+pub const GENERAL_RULE: &str = "not-as-desired";
+
+/// A way in which resources of one kind can need an operator's attention.
+#[derive(Debug)]
+pub struct ConditionType {
+    /// Such as `vm-failed`.
+    pub name: &'static str,
+    /// A user must be allowed to read this kind to learn of the condition.
+    pub access: AccessKind,
+    pub urgency: Urgency,
+    /// The built-in alert rule that reports the condition if it lasts.
+    pub rule: Option<&'static str>,
+    /// What to do. `NAME` stands for the name of the resource.
+    pub hint: &'static str,
+    find: fn(&Survey<'_>) -> Vec<Condition>,
+}
+
+/// How urgently a condition needs attention.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// Expected, or harmless for now.
+    Notice,
+    Warning,
+    /// Something may be down or unprotected. On a bad link, this can end by itself.
+    Outage,
+    /// Something is known to be broken, which fails `novacron doctor`.
+    Failure,
+}
+
+/// A resource that is in some condition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Condition {
+    /// `None` for the cluster itself.
+    pub object: Option<ResourceId>,
+    pub name: Name,
+    /// `None` if the cluster owns the resource.
+    pub project: Option<Name>,
+    /// A sentence that names the resource, such as `VM db has failed: no space left`.
+    pub message: String,
+}
+
+/// The state to examine.
+pub struct Survey<'a> {
+    pub state: &'a State,
+    pub now: Timestamp,
+    /// Selects the resources by their project, which is `None` for those of the cluster.
+    pub includes: &'a dyn Fn(Option<&Name>) -> bool,
+}
+
+/// Each entry reads `Access { "name": Urgency, rule, finder, "hint"; .. }`.
+macro_rules! conditions {
+    ($($access:ident { $($name:literal: $urgency:ident, $rule:expr, $find:expr, $hint:literal;)* })*) => {
+        /// All types of conditions, grouped by the kind of access.
+        pub const CONDITIONS: &[ConditionType] = &[$($(ConditionType {
+            name: $name,
+            access: AccessKind::$access,
+            urgency: Urgency::$urgency,
+            rule: $rule,
+            hint: $hint,
+            find: $find,
+        },)*)*];
+    };
+}
+
+/// Makes a finder from a check of one resource.
+macro_rules! each {
+    ($check:ident) => {
+        |survey| survey.each(checks::$check)
+    };
+}
+
+const GENERAL: Option<&str> = Some(GENERAL_RULE);
+
+conditions! {
+    Members {
+        "member-unreachable": Outage, Some("member-unreachable"), each!(member_unreachable),
+            "restart the member, or replace it with `novacron member add --replace NAME`";
+        "member-not-voting": Notice, GENERAL, each!(member_not_voting),
+            "a learner is promoted once it has caught up; check that it is running";
+    }
+    Hosts {
+        "host-down": Failure, Some("host-unreachable"), each!(host_down),
+            "restart the host, or remove it with `novacron host delete NAME --lost`";
+        "host-unreachable": Outage, Some("host-unreachable"), each!(host_unreachable),
+            "check that novacron-agent is running, that the host's clock is right, and that it reaches the members over \
+             UDP; if it is definitely powered off, run `novacron host confirm-down NAME`";
+        "host-in-maintenance": Notice, None, each!(host_in_maintenance),
+            "run `novacron host uncordon NAME` after the maintenance";
+        "host-joining": Notice, GENERAL, each!(host_joining),
+            "start novacron-agent on the host; `novacron-agent check` shows what it lacks";
+        "cloud-failing": Failure, GENERAL, each!(cloud_failing),
+            "check the host's credentials, and that its agent reaches the cloud's API";
+        "cloud-instances-stray": Warning, GENERAL, each!(stray_instances),
+            "terminate them in the cloud, or remove their tag `novacron:host`";
+    }
+    Vms {
+        "vm-failed": Failure, GENERAL, each!(vm_failed), "run `novacron vm show NAME`";
+        "vm-unplaced": Warning, GENERAL, each!(vm_unplaced), "run `novacron vm explain NAME` for the reason";
+        "vm-power-state": Warning, GENERAL, each!(vm_power_state), "run `novacron vm show NAME`";
+        "vm-rule-broken": Warning, GENERAL, checks::rule_violations,
+            "move it with `novacron vm migrate NAME`, or change the rule";
+        "vm-replica-stale": Warning, GENERAL, each!(vm_replica), "run `novacron vm show NAME` for the reason";
+        "vm-machine-type": Notice, None, each!(vm_machine_type),
+            "remove any version from the VM's `machine`, run `novacron vm repin NAME`, and restart it";
+        "group-short": Warning, GENERAL, each!(group_short), "run `novacron group show NAME`";
+        "recovery-plan-unhealthy": Warning, Some("recovery-plan-unhealthy"), each!(plan_unhealthy),
+            "run `novacron recovery show NAME`";
+    }
+    Networks {
+        "network-failed": Failure, GENERAL, each!(network_failed), "run `novacron network show NAME`";
+    }
+    Pools {
+        "pool-unhealthy": Failure, Some("pool-unhealthy"), each!(pool_unhealthy), "run `novacron pool show NAME`";
+    }
+    Ha {
+        "ha-disarmed": Warning, None, checks::disarmed, "run `novacron ha arm` after the maintenance";
+    }
+    Images {
+        "image-unsafe": Notice, GENERAL, each!(image_unsafe),
+            "replication may be in progress; if this persists, check the members' disk space";
+    }
+    Schedules {
+        "schedule-failed": Warning, Some("schedule-failed"), checks::failed_schedules,
+            "run `novacron schedule show NAME`";
+    }
+    Repositories {
+        "repository-task-failed": Warning, GENERAL, each!(repository_task_failed),
+            "run `novacron repository show NAME`";
+    }
+    Backups {
+        "backup-failed": Warning, Some("backup-failed"), checks::failed_backups,
+            "remove the cause, and run `novacron backup create NAME`";
+        "backup-overdue": Outage, Some("backup-overdue"), checks::overdue_backups,
+            "run `novacron backup create NAME`, and check the VM's schedule";
+        "backup-damaged": Warning, None, each!(backup_damaged),
+            "back its VM up again with `novacron backup create VM --full`, then delete it";
+    }
+}
+
+impl ConditionType {
+    /// Lists the resources of `survey` that are in this condition. Takes time in proportion to the
+    /// number of resources of their kind.
+    pub fn find(&self, survey: &Survey<'_>) -> Vec<Condition> {
+        let mut found = (self.find)(survey);
+        found.retain(|condition| (survey.includes)(condition.project.as_ref()));
+        found
+    }
+}
+
+impl Urgency {
+    pub fn severity(self) -> AlertSeverity {
+        match self {
+            Self::Notice => AlertSeverity::Info,
+            Self::Warning => AlertSeverity::Warning,
+            Self::Outage | Self::Failure => AlertSeverity::Critical,
+        }
+    }
+}
+
+impl Condition {
+    fn of<S: Kind>(object: &Object<S>, message: String) -> Self {
+        let (id, project) = (S::resource_id(object.meta.id), <S as Spec>::project(object));
+        Self {
+            object: Some(id),
+            name: object.meta.name.clone(),
+            project: project.cloned(),
+            message,
+        }
+    }
+
+    /// The labels that identify the resource in an alert, such as `project=shop vm=db vm_id=…`.
+    pub(crate) fn labels(&self) -> SeriesLabels {
+        let mut labels = SeriesLabels::new();
+        let key = self.object.map(|id| id.kind().to_string().replace('-', "_"));
+        labels.extend(key.map(|key| (key, self.name.to_string())));
+        labels.extend(
+            self.project.as_ref().map(|project| ("project".to_owned(), project.to_string())),
+        );
+        if let Some(ResourceId::Vm(id)) = self.object {
+            labels.insert("vm_id".to_owned(), id.to_string());
+        }
+        labels
+    }
+}
+
+impl Survey<'_> {
+    fn selected<S: Kind>(&self) -> impl Iterator<Item = &Object<S>> {
+        self.state
+            .store::<S>()
+            .iter()
+            .filter(|object| (self.includes)(<S as Spec>::project(object)))
+    }
+
+    fn each<S: Kind>(&self, check: impl Fn(&Self, &Object<S>) -> Option<String>) -> Vec<Condition> {
+        self.selected()
+            .filter_map(|object| Some(Condition::of(object, check(self, object)?)))
+            .collect()
+    }
+}
+
+impl std::fmt::Debug for Survey<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Survey").field("now", &self.now).finish_non_exhaustive()
+    }
+}

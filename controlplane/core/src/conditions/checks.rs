@@ -1,0 +1,238 @@
+//! The checks behind the table of conditions. Each describes a resource that is in its condition.
+
+use novacron_protocol::Millis;
+use novacron_protocol::backup::catalog::BackupState;
+use novacron_protocol::group::InstanceHealth;
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::network::NetworkSpec;
+use novacron_protocol::vm::{TargetState, VmState, VmStatus};
+
+use super::{Condition, Survey};
+use crate::constraints::rules::violations_of;
+use crate::resources::backup::catalog::Backup;
+use crate::resources::backup::repository::Repository;
+use crate::resources::federation::recovery::RecoveryPlan;
+use crate::resources::host::Host;
+use crate::resources::image::Image;
+use crate::resources::member::{Member, MemberRole};
+use crate::resources::pool::StoragePool;
+use crate::resources::scheduling::group::InstanceGroup;
+use crate::resources::vm::{ObservedState, Vm};
+use crate::store::Object;
+
+/// Maximum number of stray instances in one message.
+const INSTANCES_MAX: usize = 5;
+/// Time that a transfer may take beyond two intervals before a replica counts as stale.
+const REPLICA_GRACE: Millis = Millis(5 * 60_000);
+
+pub(super) fn member_unreachable(_: &Survey<'_>, member: &Member) -> Option<String> {
+    member.status.unreachable_since.map(|_| format!("{member} is unreachable"))
+}
+
+pub(super) fn member_not_voting(_: &Survey<'_>, member: &Member) -> Option<String> {
+    (member.status.role != MemberRole::Voter).then(|| format!("{member} does not vote"))
+}
+
+pub(super) fn host_down(survey: &Survey<'_>, host: &Host) -> Option<String> {
+    (host.status.connectivity == Connectivity::Down && !survey.state.is_in_maintenance(host))
+        .then(|| format!("{host} is down"))
+}
+
+pub(super) fn host_unreachable(survey: &Survey<'_>, host: &Host) -> Option<String> {
+    (host.status.connectivity == Connectivity::Disconnected
+        && !survey.state.is_in_maintenance(host))
+    .then(|| format!("{host} is unreachable; any VMs on it may still be running"))
+}
+
+pub(super) fn host_in_maintenance(survey: &Survey<'_>, host: &Host) -> Option<String> {
+    let connectivity = host.status.connectivity;
+    let is_away = matches!(connectivity, Connectivity::Disconnected | Connectivity::Down);
+    (is_away && survey.state.is_in_maintenance(host))
+        .then(|| format!("{host} is {connectivity} during its maintenance"))
+}
+
+pub(super) fn host_joining(_: &Survey<'_>, host: &Host) -> Option<String> {
+    (host.status.connectivity == Connectivity::Joining)
+        .then(|| format!("{host} has joined, but its agent has not connected"))
+}
+
+pub(super) fn cloud_failing(_: &Survey<'_>, host: &Host) -> Option<String> {
+    Some(format!("cloud {host} cannot list its instances: {}", host.cloud()?.error.as_ref()?))
+}
+
+pub(super) fn stray_instances(_: &Survey<'_>, host: &Host) -> Option<String> {
+    let stray = Some(&host.cloud()?.stray_instances).filter(|stray| !stray.is_empty())?;
+    let ids = Vec::from_iter(stray.iter().take(INSTANCES_MAX).map(ToString::to_string));
+    Some(format!(
+        "cloud {host} has {} instance(s) that belong to no VM: {}",
+        stray.len(),
+        ids.join(", ")
+    ))
+}
+
+pub(super) fn vm_failed(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let observed = survey.state.observed(vm);
+    match (vm.display_status(&observed), observed) {
+        (VmStatus::Failed, ObservedState::Known { reason, .. }) => {
+            Some(format!("{vm} has failed: {reason}"))
+        }
+        _ => None,
+    }
+}
+
+pub(super) fn vm_unplaced(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
+    (vm.display_status(&survey.state.observed(vm)) == VmStatus::Pending)
+        .then(|| format!("{vm} is waiting for a suitable host"))
+}
+
+/// While an operation is changing the state, only an obstacle that the host reports counts.
+pub(super) fn vm_power_state(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let ObservedState::Known { state, reason, .. } = survey.state.observed(vm) else { return None };
+    let wanted = match (vm.status.target, state) {
+        (_, VmState::Failed)
+        | (TargetState::Running, VmState::Running)
+        | (TargetState::Paused, VmState::Paused)
+        | (TargetState::Stopped, VmState::Stopped) => return None,
+        (TargetState::Running, _) => "running",
+        (TargetState::Paused, _) => "paused",
+        (TargetState::Stopped, _) => "stopped",
+        (TargetState::Absent, _) => "deleted",
+    };
+    let is_changing = survey.state.open_operation_of(vm.meta.id).is_some();
+    let cause = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    let is_reported = !is_changing || !cause.is_empty();
+    (is_reported && survey.state.host_of(vm)?.is_connected())
+        .then(|| format!("{vm} should be {wanted}, but is {state}{cause}"))
+}
+
+pub(super) fn rule_violations(survey: &Survey<'_>) -> Vec<Condition> {
+    let state = survey.state;
+    let conditions = violations_of(state, survey.selected()).into_iter().filter_map(|violation| {
+        let (vm, host) = (state.vm(violation.vm)?, state.host(violation.host)?);
+        Some(Condition::of(
+            vm,
+            format!("{vm} breaks a placement rule on {host}: {}", violation.conflict),
+        ))
+    });
+    conditions.collect()
+}
+
+/// The replica of a VM that is off needs no update. That of a recovery plan is the plan's matter.
+pub(super) fn vm_replica(Survey { state, now, .. }: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let interval = vm.spec.replicate?.0;
+    let is_running =
+        matches!(state.observed(vm), ObservedState::Known { state: VmState::Running, .. });
+    let at = vm.status.replicas.complete().and_then(|replica| replica.at);
+    let is_late = *now > at.unwrap_or(vm.meta.created_at) + (interval + interval + REPLICA_GRACE);
+    (is_running && is_late && state.recovery_plan_of(vm.meta.id).is_none()).then(|| match at {
+        Some(_) => format!("the replica of {vm} is older than twice its interval of {interval}"),
+        None => format!("{vm} has no complete replica"),
+    })
+}
+
+pub(super) fn vm_machine_type(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let (machine, offer) =
+        (&vm.status.pin.as_ref()?.machine, survey.state.host_of(vm)?.platform()?);
+    (offer.deprecated_machines.contains(machine) || !offer.machines.contains(machine))
+        .then(|| format!("QEMU has deprecated or removed the machine type of {vm} ({machine})"))
+}
+
+/// An instance that is starting on a host counts, unless the starts before it have failed.
+pub(super) fn group_short(survey: &Survey<'_>, group: &InstanceGroup) -> Option<String> {
+    let (instances, status) = (survey.state.group_instances(group), &group.status);
+    let available = instances.iter().filter(|instance| instance.is_available()).count();
+    let starting = instances.iter().filter(|instance| {
+        instance.health == InstanceHealth::Starting
+            && instance.host.is_some()
+            && status.failed_starts == 0
+    });
+    let size = group.desired_size() as usize;
+    let cause = status.problem.as_ref().map(|problem| format!(": {problem}"));
+    (available + starting.count() < size || cause.is_some()).then(|| {
+        format!(
+            "{group} has {available} of {size} instances available{}",
+            cause.unwrap_or_default()
+        )
+    })
+}
+
+pub(super) fn plan_unhealthy(survey: &Survey<'_>, plan: &RecoveryPlan) -> Option<String> {
+    let problem =
+        survey.state.recovery_problem(plan).or_else(|| plan.overdue_replica(survey.now))?;
+    Some(format!("{plan}: {problem}"))
+}
+
+pub(super) fn network_failed(survey: &Survey<'_>, network: &Object<NetworkSpec>) -> Option<String> {
+    let status = survey.state.network_status(network);
+    let (count, first) = (status.hosts_failed, status.failures.first()?);
+    Some(format!("{network} has failed on {count} host(s); {}: {}", first.host, first.error))
+}
+
+pub(super) fn pool_unhealthy(
+    Survey { state, .. }: &Survey<'_>,
+    pool: &StoragePool,
+) -> Option<String> {
+    let Some(host) = state.failing_hosts(pool).next() else {
+        return pool.is_full().then(|| format!("the storage of {pool} is full"));
+    };
+    let (count, problem) = (state.failing_hosts(pool).count(), state.pool_problem(pool, host));
+    Some(format!("{count} host(s) cannot use {pool}; {host}: {problem}"))
+}
+
+pub(super) fn disarmed(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
+    let condition = state.cluster().zip(state.disarmed()).map(|(cluster, disarmed)| {
+        let message = format!("automatic failover is disarmed: {}", disarmed.reason);
+        Condition { object: None, name: cluster.name.clone(), project: None, message }
+    });
+    Vec::from_iter(condition)
+}
+
+pub(super) fn image_unsafe(survey: &Survey<'_>, image: &Image) -> Option<String> {
+    (!survey.state.is_image_safe(image))
+        .then(|| format!("{image} is not stored on a quorum of members"))
+}
+
+pub(super) fn failed_schedules(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
+    let oversized = state.oversized_schedules();
+    let active = state.schedules().filter(|(schedule, _)| !schedule.spec.settings.paused);
+    let conditions = active.filter_map(|(schedule, activity)| {
+        let message = match (&activity.review.problem, oversized.get(&schedule.meta.id)) {
+            (Some(problem), _) => format!("{schedule} is blocked: {problem}"),
+            (None, Some(host)) => format!(
+                "{schedule} does not run on host {host}, whose VM specs and schedules exceed the size \
+                 limit; move some VMs to another host"
+            ),
+            (None, None) if activity.has_failed() => format!("the latest run of {schedule} failed; see `novacron schedule history`"),
+            (None, None) => return None,
+        };
+        Some(Condition::of(schedule, message))
+    });
+    conditions.collect()
+}
+
+pub(super) fn repository_task_failed(_: &Survey<'_>, repository: &Repository) -> Option<String> {
+    let (task, result) = repository.status.results.iter().find(|(_, result)| result.failed)?;
+    Some(format!("the latest {task} of {repository} failed: {}", result.message))
+}
+
+pub(super) fn failed_backups(survey: &Survey<'_>) -> Vec<Condition> {
+    let conditions = survey.state.backup_failures().filter_map(|(vm, backup)| {
+        Some(Condition::of(
+            vm,
+            format!("the latest backup of {vm} is unusable: {}", backup.status.error.as_ref()?),
+        ))
+    });
+    conditions.collect()
+}
+
+/// Includes the VMs of unreachable hosts: their backups may go on, but nothing confirms that.
+pub(super) fn overdue_backups(survey: &Survey<'_>) -> Vec<Condition> {
+    let conditions = survey.state.overdue_vms(survey.now).map(|(vm, age)| {
+        Condition::of(vm, format!("{vm} has no known backup for {:.1} h", age.0 as f64 / 3.6e6))
+    });
+    conditions.collect()
+}
+
+pub(super) fn backup_damaged(_: &Survey<'_>, backup: &Backup) -> Option<String> {
+    (backup.state() == BackupState::Damaged).then(|| format!("{backup} is damaged"))
+}
