@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use novacron_api::ProblemCode;
 use novacron_api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
-use novacron_client::{ApiRequest, Client, RawResponse};
+use novacron_client::{ApiRequest, Client, ClientError, RawResponse};
 use novacron_protocol::group::GROUP_LABEL;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::{Labels, Name};
@@ -18,6 +18,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::resource::{self, parse_label};
+use super::storage::pool;
 use super::vm;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -79,6 +80,8 @@ struct Applier<'a> {
     client: &'a Client,
     dry_run: bool,
     differs: bool,
+    /// The kind and name of each resource that a dry run would have created.
+    uncreated: Vec<(String, Name)>,
 }
 
 /// Applies the manifests, or only prints the actions if `dry_run` is set. Returns whether any
@@ -88,12 +91,16 @@ pub(super) fn run(invocation: &Invocation, args: &ApplyArgs, dry_run: bool) -> C
     let kinds = resource::kinds(client)?;
     let mut manifests = load(&args.file, &kinds)?;
     check_project(&manifests, invocation.project()?.as_ref())?;
-    let mut applier = Applier { invocation, client, dry_run, differs: false };
+    let mut applier =
+        Applier { invocation, client, dry_run, differs: false, uncreated: Vec::new() };
     let verb = if dry_run { "diff" } else { "apply" };
     for kind in &kinds {
         for manifest in manifests.iter_mut().filter(|manifest| manifest.kind == kind.name) {
             let context = format!("cannot {verb} {} {}", kind.name, manifest.name);
             let action = applier.apply(kind, manifest).map_err(|error| error.context(&context))?;
+            if dry_run && matches!(action, ApplyAction::Create { .. }) {
+                applier.uncreated.push((kind.name.clone(), manifest.name.clone()));
+            }
             applier.report(kind, manifest.name.as_str(), &action)?;
         }
     }
@@ -173,8 +180,16 @@ impl Applier<'_> {
     fn create(&self, kind: &KindInfo, manifest: &Manifest) -> CliResult<ApplyAction> {
         let query = if self.dry_run { "?dry_run=true" } else { "" };
         let request = ApiRequest::post_json(&format!("/{}{query}", kind.plural), manifest);
-        let response = self.client.execute(&request)?;
+        let response = match self.client.execute(&request) {
+            Err(error) if self.lacks_uncreated(manifest, &error) => {
+                return Ok(ApplyAction::Create { token: None });
+            }
+            response => response?,
+        };
         self.wait(&response)?;
+        if kind.name == "pool" && !self.dry_run {
+            pool::await_check(self.client, response.json()?)?;
+        }
         let body = response.json::<Value>()?.value;
         let warnings = body["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
         crate::output::warn(warnings.map(|text| format!("{}: {text}", manifest.name)));
@@ -186,7 +201,12 @@ impl Applier<'_> {
         // Let the server compare the manifest with the current spec in a dry run, because the
         // server knows each field's default and unit.
         let UpdatePlan { changes, warnings } =
-            self.client.put(&format!("{path}?dry_run=true"), manifest)?.view;
+            match self.client.put(&format!("{path}?dry_run=true"), manifest) {
+                Err(error) if self.lacks_uncreated(manifest, &error) => {
+                    return Ok(ApplyAction::Update { changes: Vec::new() });
+                }
+                plan => plan?.view,
+            };
         crate::output::warn(warnings.iter().map(|text| format!("{}: {text}", manifest.name)));
         if changes.is_empty() {
             return Ok(ApplyAction::Unchanged);
@@ -195,6 +215,24 @@ impl Applier<'_> {
             self.wait(&self.client.execute(&ApiRequest::put_json(path, manifest))?)?;
         }
         Ok(ApplyAction::Update { changes })
+    }
+
+    /// Whether a dry run failed because `manifest` refers to a resource that `apply` would create
+    /// first. Warns if so, because the server has not checked the rest of the manifest.
+    fn lacks_uncreated(&self, manifest: &Manifest, error: &ClientError) -> bool {
+        let (spec, message) = (json!(manifest.spec).to_string(), error.to_string());
+        let words = || message.split(|c: char| !c.is_alphanumeric() && c != '-');
+        let is_lacking = |(kind, name): &&(String, Name)| {
+            let noun = kind.rsplit('-').next().unwrap_or(kind);
+            spec.contains(&format!("\"{name}\""))
+                && [noun, name.as_str()].iter().all(|wanted| words().any(|word| word == *wanted))
+        };
+        let Some((kind, name)) = self.uncreated.iter().find(is_lacking) else { return false };
+        crate::output::warn([format!(
+            "{} {} is fully checked only once {kind} {name} exists",
+            manifest.kind, manifest.name
+        )]);
+        true
     }
 
     fn prune(&mut self, kind: &KindInfo, labels: &[String], manifests: &[Manifest]) -> CliResult {
@@ -246,6 +284,7 @@ impl Applier<'_> {
                 format!("is created with token {token}\n")
             }
             ApplyAction::Create { token: None } => format!("{is} created\n"),
+            ApplyAction::Update { changes } if changes.is_empty() => format!("{is} updated\n"),
             ApplyAction::Update { changes } => {
                 let table = vm::change_table(changes).render(self.invocation.output.colour);
                 format!("{is} updated\n  {}\n", table.trim_end().replace('\n', "\n  "))

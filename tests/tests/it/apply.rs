@@ -109,7 +109,23 @@ fn output_of_get_applies_without_changes() -> Result<()> {
         };
         fleet.import_disk("tiny", &lab.guest)?;
         lab.add_repository()?;
+        let dependent = "{kind: vm, name: web, spec: {image: tiny, networks: [{network: new}]}}\n---\n\
+             {kind: network, name: new, spec: {link: {type: nat}, subnets: [{cidr: 10.8.0.0/24}]}}\n";
+        fs::write(&file, dependent)?;
+        assert_eq!(
+            run(&format!("diff -f {}", file.display()))?,
+            "network new would be created\nvm web would be created\n"
+        );
+        let directory = lab.dir().join("fast");
+        fs::create_dir(&directory)?;
+        let backend = format!("{{kind: local-directory, path: {}}}", directory.display());
+        apply(&format!(
+            "{{kind: volume, name: logs, spec: {{size: 8MiB, host: h1, pool: fast}}}}\n---\n\
+             {{kind: pool, name: fast, spec: {{backend: {backend}}}}}\n"
+        ))?;
+        assert!(run("get pool fast --used-by")?.contains("logs"));
         apply(&format!("{OTHERS}{EXPORTED}"))?;
+        assert!(run("get image tiny --used-by")?.contains("db"));
         for what in [
             "vms",
             "vm db",

@@ -2,11 +2,13 @@
 //! attaches.
 
 use std::collections::BTreeSet;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
 use novacron_protocol::LocalName;
 use novacron_protocol::host::HostNetworks;
 use novacron_protocol::limits::NETWORKS_PER_HOST_MAX;
+use rustix::net::netdevice;
 
 use super::connection::Connection;
 use super::{CallError, CallResult};
@@ -99,6 +101,11 @@ fn host_default(connection: &Connection) -> NicLink {
             NicLink::User
         }
     }
+}
+
+/// Asks the kernel, because sysfs may show the interfaces of another network namespace.
+pub(super) fn has_interface(name: &str) -> bool {
+    UnixDatagram::unbound().is_ok_and(|socket| netdevice::name_to_index(&socket, name).is_ok())
 }
 
 /// Classifies a bridge. An interface that is not a Linux bridge is assumed to belong to Open

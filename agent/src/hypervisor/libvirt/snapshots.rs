@@ -17,7 +17,7 @@ use virt::sys;
 
 use super::adjust::{attribute, configured_memory_kib, disks};
 use super::connection::Connection;
-use super::{CallError, CallResult};
+use super::{CallError, CallResult, network};
 use crate::disk::{DiskLocation, free_in};
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION, source};
 use crate::hypervisor::migrations::SnapshotMetadata;
@@ -151,6 +151,9 @@ impl Connection {
             let why = "the VM's pinned CPUs, NUMA nodes or hugepages changed since the snapshot";
             return Err(CallError::Refused(why.to_owned()));
         }
+        if leaf(&xml, "state") != "shutoff" {
+            self.check_attachments(&xml)?;
+        }
         // Check that every disk still contains the snapshot. libvirt would notice a missing one
         // only after it has stopped the guest and reverted some of the disks.
         let saved = disks_of(&xml);
@@ -189,6 +192,37 @@ impl Connection {
         // so use 0.
         let revision = leaf(&domain.xml_desc(0)?, REVISION).parse().unwrap_or_default();
         Ok(Generation(revision))
+    }
+
+    /// Fails unless this host has the bridges, libvirt networks and CDs with which the guest in the
+    /// snapshot `xml` resumes. libvirt would notice only after it has killed the running guest.
+    fn check_attachments(&self, xml: &str) -> CallResult<()> {
+        let Ok(document) = Document::parse(xml) else { return Ok(()) };
+        let is_real =
+            |it: &Node<'_, '_>| it.has_tag_name("domain") && it.attribute("type") != Some("test");
+        let devices =
+            document.root_element().children().filter(is_real).flat_map(|it| it.descendants());
+        for device in devices {
+            let source = |attribute: &str| element(device, "source")?.attribute(attribute);
+            let missing = match (device.attribute("device"), source("network"), source("bridge")) {
+                (Some("cdrom"), ..) => source("file")
+                    .filter(|file| !Path::new(file).exists())
+                    .map(|_| "a CD".to_owned()),
+                (_, Some(name), _) => {
+                    (!self.activate_network(name)?).then(|| format!("the libvirt network {name}"))
+                }
+                (_, _, Some(name)) => {
+                    (!network::has_interface(name)).then(|| format!("the bridge {name}"))
+                }
+                _ => None,
+            };
+            if let Some(part) = missing {
+                return Err(CallError::Refused(format!(
+                    "the guest had {part} at the time of the snapshot that this host now lacks; give the VM that network or CD again first"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Updates the VM's spec revision in an active domain's live metadata.

@@ -12,7 +12,8 @@ use crate::state::references::OnDelete;
 use crate::store::Object;
 
 /// The references, as source and target, that did not protect their target in release 0.2.0.
-const UNKNOWN_TO_0_2: [(ResourceKind, ResourceKind); 3] = [
+const UNKNOWN_TO_0_2: [(ResourceKind, ResourceKind); 4] = [
+    (ResourceKind::Backup, ResourceKind::Image),
     (ResourceKind::InstanceGroup, ResourceKind::Network),
     (ResourceKind::RecoveryPlan, ResourceKind::Network),
     (ResourceKind::Schedule, ResourceKind::Secret),
@@ -33,8 +34,14 @@ impl Transaction<'_> {
             0 => String::new(),
             count => format!(", as do {count} more"),
         };
+        let vm = if let ResourceId::Vm(id) = first.id { self.vm(id) } else { None };
+        let is_in_snapshot = vm.is_some_and(|vm| {
+            vm.status.seen.as_ref().is_some_and(|seen| seen.has_snapshots)
+                && vm.status.snapshot_needs.contains(&S::resource_id(object.meta.id))
+        });
+        let part = if is_in_snapshot { "a snapshot of " } else { "" };
         Err(conflict!(
-            "cannot delete {object}: {} {}{project} uses it{others}",
+            "cannot delete {object}: {part}{} {}{project} uses it{others}",
             first.noun,
             first.name
         ))

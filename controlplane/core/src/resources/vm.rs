@@ -8,6 +8,7 @@ pub mod migration;
 pub mod preemption;
 pub mod replica;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -39,6 +40,7 @@ use self::disk_move::DiskMoveQueue;
 use self::migration::Migration;
 use self::preemption::Preemption;
 use self::replica::ReplicaSet;
+use crate::resources::ResourceId;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::scheduling::group::GroupMembership;
 use crate::store::{Manifest, Object, Spec};
@@ -278,6 +280,10 @@ pub struct StoredVmStatus {
     /// The vCPU count before an edit lowered it, or zero. A running guest keeps these vCPUs until
     /// it restarts, so they count towards the quota.
     pub held_vcpus: u32,
+    /// The networks and images that the VM had while it had snapshots. A guest needs them to resume
+    /// from one. Only the host knows the snapshots, so these stay until the last is deleted.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub snapshot_needs: BTreeSet<ResourceId>,
     /// Replicas of the VM's disks on other hosts.
     pub replicas: ReplicaSet,
     /// The instance group that created the VM and may remove it.
@@ -362,6 +368,7 @@ impl Default for StoredVmStatus {
             detached: Vec::new(),
             detached_size: ByteCount::ZERO,
             held_vcpus: 0,
+            snapshot_needs: BTreeSet::new(),
             replicas: ReplicaSet::default(),
             group: None,
             dedicated: Vec::new(),

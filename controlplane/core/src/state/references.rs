@@ -6,9 +6,11 @@ use novacron_protocol::Name;
 use novacron_protocol::network::NetworkSpec;
 use novacron_protocol::schedule::ScheduleAction;
 use novacron_protocol::scheduling::policy::SchedulingPolicySpec;
+use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::vm::{TargetState, VmSpec};
 
 use super::State;
+use crate::resources::backup::catalog::Backup;
 use crate::resources::backup::schedule::Schedule;
 use crate::resources::identity::access::Subject;
 use crate::resources::vm::Vm;
@@ -70,8 +72,8 @@ macro_rules! references {
 
 references! {
     Vm(vms) {
-        Image: Refuse if |vm, image| has_data(vm) && uses_image(&vm.spec, image),
-        Network: Refuse if has_port_on,
+        Image: Refuse if |vm, image| has_data(vm) && (uses_image(&vm.spec, image) || snapshots_need(vm, image)),
+        Network: Refuse if |vm, network| has_port_on(vm, network) || snapshots_need(vm, network),
         Pool: Refuse if has_disks_in,
         SchedulingPolicy: Refuse if |vm, policy| uses_policy(&vm.spec, policy),
     }
@@ -85,6 +87,7 @@ references! {
         Image: Refuse if |plan, image| plan.status.specs().any(|spec| uses_image(spec, image)),
         Network: Refuse if |plan, lan| plan.status.specs().any(|spec| uses_network(spec, lan)),
         Pool: Refuse if |plan, pool| plan.status.specs().any(|spec| uses_pool(spec, pool)),
+        Peer: Keep if |plan, peer| peer.id == ResourceId::Peer(plan.status.cluster),
     }
     Network(networks) {
         Project: Refuse if |network, project| names_project(&network.spec, project.name),
@@ -97,6 +100,7 @@ references! {
         Project: Refuse if |user, project| user.spec.settings.projects.contains(project.name),
     }
     Backup(backups) {
+        Image: Refuse if boots_kernel_of,
         Repository: Cascade if |backup, target| target.id == ResourceId::Repository(backup.spec.repository),
     }
     Schedule(schedules) {
@@ -178,6 +182,18 @@ fn select<S: Kind>(
 
 fn has_data(vm: &Vm) -> bool {
     vm.status.target != TargetState::Absent || vm.status.keeps_disks
+}
+
+fn snapshots_need(vm: &Vm, target: &ReferenceTarget<'_>) -> bool {
+    vm.status.snapshot_needs.contains(&target.id)
+}
+
+/// A backup has the whole root disk, but no kernel or initrd.
+fn boots_kernel_of(backup: &Backup, image: &ReferenceTarget<'_>) -> bool {
+    let boot = backup.status.metadata.as_ref().and_then(|metadata| metadata.boot.as_ref());
+    boot.is_some_and(|boot| {
+        image.id == ResourceId::Image(boot.image) && boot.file(FileRole::Kernel).is_some()
+    })
 }
 
 fn has_port_on(vm: &Vm, network: &ReferenceTarget<'_>) -> bool {

@@ -3,6 +3,7 @@
 import { LockKeyhole, Plus } from "lucide-react";
 import { useState } from "react";
 import { api, errorText, type Schema, unwrap, useList, useProject } from "~/api";
+import { UsedBy } from "~/pages/UsedBy";
 import {
   Button,
   EmptyState,
@@ -107,7 +108,12 @@ export default function SecretsPage() {
       name: secret.name,
       typed: true,
       needs: ["delete", "secrets", secret.project],
-      consequence: "The value cannot be recovered.",
+      consequence: (
+        <>
+          The value cannot be recovered.
+          <UsedBy kind="secret" id={secret.id} project={secret.project} />
+        </>
+      ),
       run: () => unwrap(api.DELETE("/api/v1/secrets/{secret}", { params: paramsOf(secret) })),
     }),
   ];

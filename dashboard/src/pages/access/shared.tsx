@@ -17,7 +17,7 @@ interface Removal {
   verb?: string;
   kind: string;
   name: string;
-  consequence: string;
+  consequence: ReactNode;
   needs?: Permission;
   /** Whether the user must type the name first. */
   typed?: boolean;

@@ -6,6 +6,7 @@ import { api, type Schema, unwrap, useList, useProject } from "~/api";
 import { formatBytes, plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { useUrlState } from "~/lib/url-state";
+import { UsedBy } from "~/pages/UsedBy";
 import {
   Badge,
   Button,
@@ -98,8 +99,8 @@ function DeleteDialog({ image, onClose }: Props) {
       onConfirm={remove}
       onClose={onClose}
     >
-      This permanently deletes the image from project {image.project}. An image that a VM uses
-      cannot be deleted.
+      This permanently deletes the image from project {image.project}.
+      <UsedBy kind="image" id={image.id} project={image.project} />
     </ConfirmDialog>
   );
 }

@@ -6,6 +6,7 @@ import { Link } from "react-router";
 import { api, unwrap, useList } from "~/api";
 import { MISSING } from "~/lib/format";
 import { paths } from "~/lib/paths";
+import { UsedBy } from "~/pages/UsedBy";
 import { Button, ConfirmDialog, EmptyState, Page, Table } from "~/ui";
 import { NetworkDialog } from "./NetworkDialog";
 import { describeLink, NETWORK_PATH, type Network, NetworkBadge, POLLING } from "./network";
@@ -67,6 +68,7 @@ export default function NetworkListPage() {
           onClose={() => setDeleting(undefined)}
         >
           Hosts remove the interfaces that they created for it.
+          <UsedBy kind="network" id={deleting.id} />
         </ConfirmDialog>
       )}
     </Page>

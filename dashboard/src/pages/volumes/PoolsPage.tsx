@@ -4,6 +4,7 @@ import { Database, Plus } from "lucide-react";
 import { api, unwrap, useList } from "~/api";
 import { formatBytes } from "~/lib/format";
 import { useDialog } from "~/pages/access/shared";
+import { UsedBy } from "~/pages/UsedBy";
 import { Button, EmptyState, Meter, Notice, Page, StateBadge, Table } from "~/ui";
 import { BACKENDS, type Pool, PoolDialog } from "./PoolDialog";
 
@@ -62,7 +63,12 @@ export default function PoolsPage() {
             name: pool.name,
             typed: true,
             needs: ["delete", "pools"],
-            consequence: "The hosts stop using the storage. No data is deleted.",
+            consequence: (
+              <>
+                The hosts stop using the storage. No data is deleted.
+                <UsedBy kind="pool" id={pool.id} />
+              </>
+            ),
             run: () =>
               unwrap(api.DELETE("/api/v1/pools/{pool}", { params: { path: { pool: pool.id } } })),
           }),

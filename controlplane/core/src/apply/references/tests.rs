@@ -1,6 +1,6 @@
 //! Deletes and renames the target of every declared reference.
 
-use novacron_protocol::backup::catalog::BackupOrigin;
+use novacron_protocol::backup::catalog::{BackupConsistency, BackupMetadata, BackupOrigin};
 use novacron_protocol::federation::recovery::{PlanVm, RecoveryPlanSpec};
 use novacron_protocol::identity::access::TokenScope;
 use novacron_protocol::identity::project::ProjectSpec;
@@ -9,7 +9,7 @@ use novacron_protocol::network::NetworkPort;
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::scheduling::policy::SchedulingPolicySpec;
-use novacron_protocol::storage::image::ImageBoot;
+use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, Digest, ImageId, Timestamp, VcpuCount};
 use serde::de::DeserializeOwned;
@@ -122,11 +122,27 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
                 schedule: None,
                 started_at: Timestamp(0),
             };
-            put(
-                state,
-                BackupSpec { repository: parse(ID), manifest: parse(ID), origin, protected: false },
-                |_| {},
-            )
+            let kernel = ImageFile {
+                role: FileRole::Kernel,
+                digest: IMAGE.0,
+                size: ByteCount(1),
+                virtual_size: ByteCount(1),
+            };
+            let boot =
+                Some(ImageBoot { image: IMAGE, files: vec![kernel], cmdline: String::new() });
+            let metadata = BackupMetadata {
+                origin: origin.clone(),
+                taken_at: Timestamp(0),
+                point: parse(ID),
+                spec: vm,
+                pin: None,
+                boot,
+                disks: Vec::new(),
+                consistency: BackupConsistency::Crash,
+            };
+            let spec =
+                BackupSpec { repository: parse(ID), manifest: parse(ID), origin, protected: false };
+            put(state, spec, |status| status.metadata = (to == K::Image).then(|| metadata.into()))
         }
         K::Schedule => {
             let action = match to {

@@ -97,6 +97,11 @@ impl Transaction<'_> {
                 VmState::Running => replicas.source_failed = false,
                 _ => {}
             }
+            // A host that is still preparing the VM has not defined its snapshots yet.
+            let is_current = report.revision == status.revision && seen.state != VmState::Preparing;
+            if is_current && !seen.has_snapshots {
+                status.snapshot_needs.clear();
+            }
             status.seen = Some(seen);
             status.detached.retain(|(_, at)| !has_released_disks && report.defined < *at);
         });

@@ -132,6 +132,13 @@ impl Transaction<'_> {
         (changed.status.boot, changed.status.media) = (boot, media);
         changed.status.ports = self.plan_ports(&changed, Some(vm))?;
         self.check_released_addresses(vm, &changed)?;
+        // The host may have taken a snapshot that it has not reported yet.
+        if !self.is_from_0_2 && vm.status.host.is_some() {
+            let networks = vm.status.ports.iter().map(|port| ResourceId::Network(port.network));
+            let images =
+                vm.spec.cdroms.iter().filter_map(|drive| drive.image).map(ResourceId::Image);
+            changed.status.snapshot_needs.extend(networks.chain(images));
+        }
         changed = changed.measured();
         changed.status.held_memory = ByteCount::ZERO;
         changed.status.has_secure_boot_keys = check_secure_boot(vm, spec)?;

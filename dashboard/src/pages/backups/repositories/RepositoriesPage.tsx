@@ -3,6 +3,7 @@
 import { Database, Plus } from "lucide-react";
 import { api, errorText, type Schema, unwrap, useList } from "~/api";
 import { useDialog, ValueDialog } from "~/pages/access/shared";
+import { UsedBy } from "~/pages/UsedBy";
 import {
   Button,
   EmptyState,
@@ -77,7 +78,12 @@ export default function RepositoriesPage() {
         name,
         typed: true,
         needs: ["delete", "repositories"],
-        consequence: "The cluster forgets the backups and the key. The data is not deleted.",
+        consequence: (
+          <>
+            The cluster forgets the backups and the key. The data is not deleted.
+            <UsedBy kind="repository" id={repository.id} />
+          </>
+        ),
         run: () => unwrap(api.DELETE("/api/v1/repositories/{repository}", { params })),
       }),
     ];

@@ -1,10 +1,11 @@
 // Scheduling policies: the strategy and weights that rank hosts.
 
-import * as bounds from "~/api/bounds";
 import { Plus, SlidersHorizontal } from "lucide-react";
 import { useState } from "react";
 import { api, type Schema, unwrap, useList } from "~/api";
+import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
+import { UsedBy } from "~/pages/UsedBy";
 import { Binding } from "~/pages/vm-form/binding";
 import {
   Button,
@@ -134,6 +135,7 @@ export function PoliciesTab() {
           onClose={() => setDeleting(undefined)}
         >
           No VM moves. If a built-in policy has the same name, it applies again.
+          <UsedBy kind="scheduling-policy" id={deleting.id} />
         </ConfirmDialog>
       )}
     </>
