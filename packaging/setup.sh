@@ -32,7 +32,7 @@ BUILD="gcc libc6-dev make libnbd-dev libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack busybox-static cpio gzip iproute2 util-linux procps"
 TEST="curl e2fsprogs fdisk mtools ntfs-3g python3-venv xfsprogs
-      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack fakeroot minisign"
+      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign"
 STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"
 HOSTS="$STORAGE_SERVERS minisign mmdebstrap mtools nbdkit openssh-client python3-pytest syslinux"
 INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra lvm2 pebble rsyslog"

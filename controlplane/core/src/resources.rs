@@ -97,7 +97,7 @@ macro_rules! define_kinds {
         pub enum ResourceKind { $($kind,)* }
 
         /// The id of a resource of any kind.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
         pub enum ResourceId { $($kind(<$spec as Spec>::Id),)* }
 
         /// The manifest of a resource of any kind.

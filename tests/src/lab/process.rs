@@ -49,6 +49,14 @@ impl Daemon {
         self
     }
 
+    /// Shifts the daemon's wall clock from its next start on, by an offset such as `-400d` or `+0`.
+    pub fn shift_clock(&mut self, offset: &str) {
+        let library = "/usr/$LIB/faketime/libfaketimeMT.so.1";
+        let variables =
+            [("LD_PRELOAD", library), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+        self.env.extend(variables.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    }
+
     /// Starts the daemon and appends its output to the log file.
     ///
     /// # Errors

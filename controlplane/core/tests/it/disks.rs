@@ -404,7 +404,7 @@ fn clone_is_created_on_the_host_of_its_source() {
 
     lab.report(2, VmState::Preparing, "").unwrap();
     let open = lab.state.operation(operation(102)).unwrap();
-    assert_eq!(lab.state.waits_for(open), "its disks are being copied on host h1");
+    assert_eq!(lab.state.operation_step(open).detail, "its disks are being copied on host h1");
     lab.report(2, VmState::Running, "").unwrap();
     assert_eq!(lab.state.operation(operation(102)).unwrap().status.state, OperationStatus::Done);
     let now = lab.state.desired_set(host(1)).unwrap();

@@ -132,7 +132,7 @@ fn drain_follows_its_plan_with_running_vms_first() {
     assert!(lab.state.auto_converges(vm(2)), "a drain always allows CPU throttling");
     assert_eq!(send(&mut lab), [], "the concurrency limit is reached");
     let open = lab.state.operation(operation(DRAIN)).unwrap();
-    assert_eq!(lab.state.waits_for(open), "4 VM(s) left, 2 of them migrating");
+    assert_eq!(lab.state.operation_step(open).detail, "4 VM(s) left, 2 of them migrating");
     complete_migration(&mut lab, 2, VmState::Running);
     assert_eq!(send(&mut lab), planned[2..3]);
     complete_migration(&mut lab, 3, VmState::Running);
@@ -164,7 +164,7 @@ fn failed_migration_stops_the_drain_and_a_new_drain_resumes() {
     let open = lab.state.operation(operation(DRAIN)).unwrap();
     let waits =
         "VM vm-1 failed to migrate: no route; stopping after the 1 migration(s) in progress";
-    assert_eq!(lab.state.waits_for(open), waits);
+    assert_eq!(lab.state.operation_step(open).detail, waits);
     complete_migration(&mut lab, 2, VmState::Running);
     assert_eq!(send(&mut lab), []);
     assert_eq!(status(&lab.state, DRAIN).reason(), Some("VM vm-1 failed to migrate: no route"));

@@ -87,6 +87,7 @@ macro_rules! samples {
 // These follow the macro, because they use it.
 mod commands;
 mod enums;
+mod versions;
 
 #[test]
 fn commands_have_not_changed() {

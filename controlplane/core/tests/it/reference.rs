@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::conditions::{CONDITIONS, ConditionType};
 use novacron_controlplane_core::resources::vm::admission::{
     Admission, VmActivity, VmRequest, admit,
 };
@@ -62,6 +64,27 @@ fn admission_page_is_current() {
         }
     }
     check_page("busy-vms.md", &page);
+}
+
+#[test]
+fn conditions_page_is_current() {
+    let mut page = "# Conditions\n\n\
+        <!-- Generated from `CONDITIONS`. Update with `UPDATE_DOCS=1 make test FILTER=reference`. -->\n\n\
+        A condition is a way in which a resource differs from its desired state. `novacron doctor` and the dashboard's overview\n\
+        show it at once, and its [alert rule](../how-to/monitor/alerts.md) fires if it lasts. A failure makes `doctor` exit with\n\
+        status 1. An alert of the rule `not-as-desired` has the condition in its label `condition`.\n\n\
+        | Condition | Urgency | Alert rule | What to do |\n|---|---|---|---|\n"
+        .to_owned();
+    let rules = State::default().alert_rules();
+    for ConditionType { name, urgency, rule, hint, .. } in CONDITIONS {
+        assert!(
+            rule.is_none_or(|rule| rules.iter().any(|it| it.meta.name.as_str() == rule)),
+            "{name}"
+        );
+        let rule = rule.map_or("None".to_owned(), |rule| format!("`{rule}`"));
+        writeln!(page, "| `{name}` | {urgency:?} | {rule} | {hint} |").unwrap();
+    }
+    check_page("conditions.md", &page);
 }
 
 #[test]

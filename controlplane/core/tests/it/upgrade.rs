@@ -10,6 +10,7 @@ use novacron_controlplane_core::command::{
 use novacron_controlplane_core::controllers::upgrade::{self, UpgradeController};
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::image::ImageSpec;
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_protocol::cluster::upgrade::{
     Upgrade, UpgradeNodeId, UpgradeNodeState, UpgradePackage, UpgradePhase, UpgradeRequest,
 };
@@ -369,4 +370,57 @@ fn unreachable_canary_keeps_the_larger_waves_from_going_first() {
     cluster.silent = Some(node(1));
     cluster.run_until(UpgradePhase::RolledBack);
     assert_eq!(cluster.changed, [MEMBER]);
+}
+
+#[test]
+fn upgrade_is_an_operation_whose_cancellation_rolls_back() {
+    let (mut cluster, subject) = (Cluster::new(4), OperationSubject::Upgrade);
+    cluster.start(request()).unwrap();
+    assert_eq!(cluster.lab.operation_on(subject), "upgrade running: staging");
+    cluster.run_until(UpgradePhase::Confirming);
+    cluster.command(UpgradeCommand::SetPaused(true)).unwrap();
+    cluster.run_until(UpgradePhase::Preparing);
+    assert_eq!(cluster.lab.operation_on(subject), "upgrade running: paused");
+    let operation = cluster.lab.state.latest_operation_on(subject).unwrap().clone();
+    assert_eq!(cluster.lab.state.operation_step(&operation).percent, Some(20));
+
+    cluster.lab.cancel_on(subject).unwrap();
+    assert_eq!(
+        cluster.lab.state.operation(operation.meta.id).unwrap().status.state.to_string(),
+        "cancelled"
+    );
+    assert_eq!(cluster.lab.operation_on(subject), "roll-back-upgrade running: rolling-back");
+    cluster.lab.cancel_on(subject).unwrap_err();
+    cluster.run_until(UpgradePhase::RolledBack);
+    assert_eq!(cluster.lab.operation_on(subject), "roll-back-upgrade done");
+}
+
+#[test]
+fn operation_of_an_upgrade_ends_with_its_waves_or_its_automatic_rollback() {
+    let mut cluster = Cluster::new(1);
+    cluster.start(request()).unwrap();
+    cluster.run_until(UpgradePhase::AwaitingFinalize);
+    assert_eq!(cluster.lab.operation_on(OperationSubject::Upgrade), "upgrade done");
+
+    let mut cluster = Cluster::new(1);
+    cluster.defect = |_, _, report| Some(NodeReport { check: Err("no libvirt".into()), ..report });
+    cluster.start(request()).unwrap();
+    cluster.run_until(UpgradePhase::RolledBack);
+    assert_eq!(cluster.lab.operation_on(OperationSubject::Upgrade), "upgrade failed");
+}
+
+#[test]
+fn only_the_hosts_of_the_current_wave_are_in_maintenance() {
+    let mut cluster = Cluster::new(4);
+    let in_maintenance = |cluster: &Cluster| {
+        let state = &cluster.lab.state;
+        state.hosts().filter(|host| state.is_in_maintenance(host)).count()
+    };
+    cluster.start(request()).unwrap();
+    cluster.run_until(UpgradePhase::Confirming);
+    assert_eq!(in_maintenance(&cluster), 0);
+    cluster.run_until(UpgradePhase::Installing);
+    assert_eq!(in_maintenance(&cluster), 1);
+    cluster.run_until(UpgradePhase::AwaitingFinalize);
+    assert_eq!(in_maintenance(&cluster), 0);
 }

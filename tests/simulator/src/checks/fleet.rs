@@ -125,8 +125,11 @@ impl FleetChecks {
                     || (vm.status.host.is_none() && !could_go(vm))
             };
             if !vm.is_some_and(waits) {
-                let (id, kind, waits) =
-                    (operation.meta.id, operation.spec.kind, state.waits_for(operation));
+                let (id, kind, waits) = (
+                    operation.meta.id,
+                    operation.spec.kind,
+                    state.operation_step(operation).detail,
+                );
                 let detail = format!("{kind} {id} is still open: {waits}");
                 return Err(Invariant::OperationsEnd.violated(detail));
             }

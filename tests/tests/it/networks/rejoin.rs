@@ -71,6 +71,8 @@ fn host_with_an_expired_certificate_reenrols_unless_it_was_removed() -> Result<(
         wait_for(lab, Connectivity::Connected)?;
         ensure!(lab.cli().run(&["event", "list"])?.contains("h1 re-enrolled"));
 
+        doctor_names_a_wrong_clock(lab)?;
+
         lab.hosts[0].agent.kill()?;
         lab.cli().run(&["host", "remove", "h1"])?;
         expired.save(&data)?;
@@ -78,6 +80,17 @@ fn host_with_an_expired_certificate_reenrols_unless_it_was_removed() -> Result<(
         wait::for_true("the re-enrolment to be rejected", LIMIT, || {
             Ok(lab.hosts[0].agent.tail().contains(&format!("host {id} is revoked")))
         })
+    })
+}
+
+fn doctor_names_a_wrong_clock(lab: &mut Lab) -> Result<()> {
+    ensure!(!lab.cli().run_line("doctor")?.contains("the clock is wrong"));
+    lab.hosts[0].agent.kill()?;
+    lab.hosts[0].agent.shift_clock("-400d");
+    lab.hosts[0].agent.start()?;
+    lab.hosts[0].agent.shift_clock("+0");
+    wait::for_true("doctor to name the clock", LIMIT, || {
+        Ok(lab.cli().run_line("doctor")?.contains("the clock is wrong on host h1"))
     })
 }
 

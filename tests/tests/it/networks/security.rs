@@ -154,6 +154,43 @@ fn nics_are_hot_plugged(vm: &TestVm<'_>) -> Result<()> {
     vm.eventually("test ! -e /sys/class/net/eth1; test -e /sent")
 }
 
+#[test]
+fn snapshot_keeps_its_network_and_a_revert_without_it_spares_the_guest() -> Result<()> {
+    let plan = Plan { name: "revertnet".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        lab.start_network_services()?;
+        lab.fleet().import_with_disk("tiny", &lab.guest, guest::WITH_DHCP)?;
+        cli(lab, "network create old --nat --subnet 10.2.0.0/24")?;
+        lab.fleet().wait_network("old", 1, LIMIT)?;
+        cli(lab, "vm create db --image tiny --memory 128MiB --network old")?;
+        let vm = TestVm { lab, target: "db".to_owned(), address: String::new() };
+        vm.eventually("touch /early")?;
+        cli(lab, "vm snapshot create db first")?;
+        vm.shell("touch /late")?;
+        cli(lab, &format!("vm nic detach db {}", vm.mac("eth0")?))?;
+        let refusal = format!("{:#}", cli(lab, "network delete old").unwrap_err());
+        ensure!(refusal.contains("a snapshot of VM db "), "{refusal}");
+
+        // The host removes the bridge of a network that is not meant for it.
+        cli(lab, "network edit old --host-label site=moon")?;
+        wait::for_true("the bridge to go", LIMIT, || {
+            Ok(!lab.hosts[0].space.shell("ip address")?.contains("10.2.0.1/"))
+        })?;
+        let refusal = format!("{:#}", cli(lab, "vm snapshot revert db first").unwrap_err());
+        ensure!(refusal.contains("the guest had the bridge ncb"), "{refusal}");
+        vm.shell("test -e /late")?;
+
+        cli(lab, "network edit old --clear host-label")?;
+        lab.fleet().wait_network("old", 1, LIMIT)?;
+        cli(lab, "vm snapshot revert db first")?;
+        vm.eventually("test -e /early; test ! -e /late")?;
+        cli(lab, "vm snapshot delete db first")?;
+        wait::for_true("the network to be unused", LIMIT, || {
+            cli(lab, "network delete old").map(|_| true)
+        })
+    })
+}
+
 fn check_packets(kernel: &str) -> Result<()> {
     testing::as_root(CpuLoad::High, || {
         let (binaries, dir) = (Binaries::obtain()?, tempfile::tempdir()?);

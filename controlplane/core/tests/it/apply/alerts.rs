@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use novacron_controlplane_core::command::{AlertCommand, HostCommand};
+use novacron_controlplane_core::command::{AlertCommand, HostCommand, VmAction};
 use novacron_controlplane_core::controllers::alert::{AlertEvaluator, maintain, queries};
 use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::resources::alert::{OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX};
@@ -13,7 +13,7 @@ use novacron_protocol::metrics::alert::{
     Alert, AlertCondition, AlertRuleSpec, AlertSeverity, ReceiverSpec, ReceiverTarget, SilenceSpec,
 };
 use novacron_protocol::metrics::query::{QueryResult, ResultSeries, SeriesQuery, WindowFunction};
-use novacron_protocol::vm::VmState;
+use novacron_protocol::vm::{StopMode, VmState};
 use novacron_protocol::{Labels, Millis, ObjectId, UtcTime};
 
 use crate::fixture::{Fixture, host, id, name, vm};
@@ -375,7 +375,28 @@ fn absence_alert_lasts_until_the_vm_reports_or_stops() {
         lab.round(600, &[web(1.0), nothing()]);
         lab.change_leader();
         assert_eq!(day(&mut lab, nothing()), "+test vm=web");
+        if state == VmState::Stopped {
+            lab.cluster.act(1, VmAction::Stop(StopMode::Force), 9).unwrap();
+        }
         lab.cluster.report(1, state, "").unwrap();
         assert_eq!(day(&mut lab, result), "-test vm=web");
     }
+}
+
+#[test]
+fn drained_host_raises_no_alert_until_it_is_uncordoned() {
+    let (mut lab, nothing) = (AlertLab::new(above_one(), 0), QueryResult::default);
+    for n in [1, 2] {
+        lab.apply(HostCommand::Cordon { host: host(n), reason: "new disks".to_owned() }.into());
+    }
+    let mut switch_off = |n| {
+        lab.connect(3 - n, Connectivity::Connected);
+        lab.connect(n, Connectivity::Disconnected);
+        lab.round(15, &[]);
+        lab.step(120, nothing())
+    };
+    assert_eq!(switch_off(1), "+host-unreachable host=h1 site=a", "h1 still has a VM");
+    assert_eq!(switch_off(2), "-host-unreachable host=h1 site=a");
+    lab.apply(HostCommand::Uncordon { host: host(2) }.into());
+    assert_eq!(lab.step(15, nothing()), "+host-unreachable host=h2 site=a");
 }

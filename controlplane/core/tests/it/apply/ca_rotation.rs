@@ -2,6 +2,7 @@
 
 use novacron_controlplane_core::command::{HostCommand, PkiCommand};
 use novacron_controlplane_core::controllers::ca_rotation::{TrustReports, next_step, waiting_for};
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_protocol::MemberId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::pki::{CaCertificates, TrustStatus};
@@ -104,4 +105,15 @@ fn restore_to_an_earlier_index_keeps_the_old_ca_retired() {
     finish(&mut lab);
     earlier.restore_trust(lab.state.pki().trust.as_deref().unwrap());
     earlier.check_reenrolment_issuer(host(1), 1).unwrap_err();
+}
+
+#[test]
+fn rotation_is_one_operation_that_cannot_be_cancelled() {
+    let (mut lab, subject) = (rotating(), OperationSubject::Authority);
+    lab.apply(begin(1, true)).unwrap();
+    assert_eq!(lab.state.operations().filter(|it| it.spec.subject == subject).count(), 1);
+    assert_eq!(lab.operation_on(subject), "rotate-ca running: trust");
+    lab.cancel_on(subject).unwrap_err();
+    finish(&mut lab);
+    assert_eq!(lab.operation_on(subject), "rotate-ca done");
 }

@@ -4,6 +4,7 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::outcome::Rejection;
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_protocol::cluster::drill::{
     BlastRadius, DrillFault, DrillOutcome, DrillResult, StartDrill,
 };
@@ -88,4 +89,15 @@ fn oldest_drill_makes_room_for_a_new_one() {
     let drills = lab.state.store::<DrillSpec>();
     assert_eq!(drills.len(), DRILLS_RETAINED);
     assert!(drills.get(ObjectId::from_uuid(id(0))).is_none());
+}
+
+#[test]
+fn cancelling_the_operation_of_a_drill_aborts_it() {
+    let (mut lab, first) = (lab(), drill(1, isolate(), 1, 2));
+    let subject = OperationSubject::Drill(first.id);
+    start(&mut lab, first).unwrap();
+    lab.cancel_on(subject).unwrap();
+    assert_eq!(lab.operation_on(subject), "run-drill cancelled");
+    assert!(event_lines(&lab.state).contains("drill test aborted: cancelled by"));
+    start(&mut lab, drill(2, isolate(), 1, 2)).unwrap();
 }

@@ -10,6 +10,7 @@ use novacron_controlplane_core::command::{
 use novacron_controlplane_core::outcome::{ApplyResult, Outcome};
 use novacron_controlplane_core::resources::federation::recovery::{RecoveryCommand, RecoveryPlan};
 use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::resources::vm::cluster_move::MoveCommand;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::federation::mapping::{MappedPool, VmMappings};
@@ -398,6 +399,30 @@ fn cancelled_failover_starts_the_vms_again() {
 }
 
 #[test]
+fn failover_is_an_operation_in_both_clusters_that_only_the_owner_can_cancel() {
+    let (mut clusters, subject) = (Clusters::ready(), OperationSubject::RecoveryPlan(PLAN));
+    let operations =
+        |clusters: &Clusters| clusters.0.each_ref().map(|site| site.lab.operation_on(subject));
+    clusters.0[EAST].fail_over(false).unwrap();
+    clusters.run_rounds(2);
+    assert_eq!(operations(&clusters), ["fail-over running: stopping"; 2]);
+    assert_rejected(clusters.0[WEST].lab.cancel_on(subject), "only the owner");
+    clusters.0[EAST].lab.cancel_on(subject).unwrap();
+    clusters.settle();
+    assert_eq!(operations(&clusters), ["fail-over cancelled"; 2]);
+
+    clusters.0[EAST].apply(RecoveryCommand::Sync { plan: PLAN }).unwrap();
+    assert_eq!(clusters.0[EAST].lab.operation_on(subject), "sync-replicas running: syncing");
+    clusters.settle();
+    assert_eq!(clusters.0[EAST].lab.operation_on(subject), "sync-replicas done");
+    clusters.0[EAST].fail_over(false).unwrap();
+    clusters.settle();
+    assert_eq!(operations(&clusters), ["fail-over done"; 2]);
+    clusters.0[EAST].fail_over(true).unwrap();
+    assert_eq!(clusters.0[EAST].lab.operation_on(subject).split(' ').next(), Some("fail-back"));
+}
+
+#[test]
 fn only_an_operator_takes_over_from_a_silent_owner_which_then_stops_and_keeps_its_disks() {
     let mut clusters = Clusters::ready();
     let [east, west] = &mut clusters.0;
@@ -573,6 +598,7 @@ fn test_failover_clones_the_replicas_without_nics_or_not_at_all() {
         (east.running().len(), west.running()),
         (3, vec!["test-db", "test-app", "test-web"])
     );
+    assert_eq!(west.lab.operation_on(OperationSubject::RecoveryPlan(PLAN)), "test-failover done");
     west.apply(RecoveryCommand::EndTest { plan: PLAN }).unwrap();
     assert_eq!((west.targets(), west.plan_state()), (vec![], RecoveryState::Ready));
 }

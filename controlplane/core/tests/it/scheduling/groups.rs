@@ -5,6 +5,7 @@ use std::time::Duration;
 use novacron_controlplane_core::command::{
     FailoverScope, GroupCommand, HostCommand, VmAction, VmCommand,
 };
+use novacron_controlplane_core::controllers::alert::AlertEvaluator;
 use novacron_controlplane_core::controllers::group::{GroupController, ProbeResult};
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::image::ImageSpec;
@@ -354,4 +355,40 @@ fn restored_group_removes_no_instance_before_its_host_has_resynced() {
     world.fixture.apply(HostCommand::FinishResync { host, generation, vms }).unwrap();
     world.fixture.apply(reconcile).unwrap();
     assert_eq!(world.vm("web-1").status.target, TargetState::Stopped);
+}
+
+#[test]
+fn group_that_stays_below_its_size_raises_an_alert() {
+    let (mut world, mut evaluator) = (World::new(0, |_| {}), AlertEvaluator::default());
+    let mut set_quota_and_wait = |world: &mut World, quota| {
+        let mut project = Manifest::from(world.fixture.state.project("default").unwrap());
+        project.spec.quota.vms = Some(quota);
+        world.fixture.apply(Command::update(project, None)).unwrap();
+        world.edit(|spec| spec.size = 1);
+        for _ in 0..17 {
+            world.run(60);
+            let lab = &mut world.fixture;
+            for rule in evaluator.start_round(&lab.state) {
+                let command = evaluator.evaluate(
+                    Duration::from_secs(lab.now),
+                    lab.clock(),
+                    &lab.state,
+                    &rule,
+                    &[],
+                );
+                command.map(|command| lab.apply(command).unwrap());
+            }
+        }
+        Vec::from_iter(world.fixture.state.alerts().map(|firing| firing.alert.subject()))
+    };
+    assert_eq!(
+        set_quota_and_wait(&mut world, 0),
+        ["condition=group-short instance_group=web project=default"]
+    );
+    let conditions = world.fixture.conditions().join("\n");
+    assert!(
+        conditions.contains("instance group web has 0 of 1 instances available: "),
+        "{conditions}"
+    );
+    assert!(set_quota_and_wait(&mut world, 1).is_empty());
 }

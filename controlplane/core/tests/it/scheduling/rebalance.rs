@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use novacron_controlplane_core::command::{HostCommand, RebalanceCommand, VmCommand};
 use novacron_controlplane_core::controllers::rebalance::{advance, propose};
 use novacron_controlplane_core::forecast::{Forecaster, HostSample, UsageSample};
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::scheduler::rebalance::{PlanInputs, plan};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
@@ -265,6 +266,7 @@ fn failed_migration_ends_the_plan_and_is_not_retried() {
     assert!(cluster.advance().is_empty());
     let reason = cluster.lab.state.rebalancer().stopped_because.as_deref();
     assert_eq!(reason, Some("the migration of VM vm-4 did not complete"));
+    assert_eq!(cluster.lab.operation_on(OperationSubject::Rebalancer), "rebalance failed");
     let message = &cluster.lab.state.events().iter().last().unwrap().message;
     assert!(message.contains("early: 1 of") && message.contains("attempted"), "{message}");
     cluster.lab.apply(start).unwrap_err();
@@ -400,4 +402,17 @@ fn every_plan_for_arbitrary_loads_can_be_executed_and_moves_cease() {
         total += counts[0];
     }
     assert!(total > 24, "{total}");
+}
+
+#[test]
+fn cancelling_the_operation_of_a_plan_starts_no_further_move() {
+    let (mut cluster, subject) =
+        (LoadedCluster::new(&[HOT, &[10; 8]]), OperationSubject::Rebalancer);
+    cluster.start();
+    assert_eq!(cluster.lab.operation_on(subject), "rebalance running: migrating");
+    cluster.lab.cancel_on(subject).unwrap();
+    assert!(cluster.advance().is_empty());
+    assert_eq!(cluster.lab.operation_on(subject), "rebalance cancelled");
+    cluster.start().run();
+    assert_eq!(cluster.lab.operation_on(subject), "rebalance done");
 }
