@@ -9,6 +9,7 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::iter;
 use std::sync::Arc;
+use std::time::Duration;
 
 use novacron_protocol::limits::{NAME_LEN_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
@@ -109,7 +110,9 @@ impl VolumeStore {
                 (*id, disk)
             }
             VolumeRequest::Move { id, from, to, is_cancelled } => {
-                return self.transfer(*id, from.as_ref(), to.as_ref(), &|| *is_cancelled);
+                return self.transfer(*id, from.as_ref(), to.as_ref(), &|| *is_cancelled, &|| {
+                    Duration::ZERO
+                });
             }
             VolumeRequest::Delete { id } => {
                 let (_, disk) = self.locate(*id)?;
@@ -296,6 +299,20 @@ mod tests {
         let disk = volumes.dirs.disk(None, PoolKey::new("", file)).unwrap();
         fs::write(disk.location().file().unwrap(), "").unwrap();
         volumes.detach(&disk, None, (&name("web"), "data")).unwrap();
+    }
+
+    #[test]
+    fn move_that_nobody_asks_for_any_more_leaves_the_volume_in_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let (volumes, id, fast) =
+            (open(dir.path()), VolumeId::from_uuid(Uuid::now_v7()), name("fast"));
+        let volume =
+            Volume { id, name: name("data"), size: ByteCount::mib(1), pool: None, project: None };
+        volumes.apply_request(&VolumeRequest::Create(volume)).unwrap();
+        for (request_age, pool) in [(Duration::MAX, None), (Duration::ZERO, Some(fast.clone()))] {
+            let moved = volumes.transfer(id, None, Some(&fast), &|| false, &|| request_age);
+            assert_eq!((moved.is_ok(), volumes.locate(id).unwrap().0.pool), (pool.is_some(), pool));
+        }
     }
 
     #[test]

@@ -360,6 +360,10 @@ impl State {
         operation.status.volume_move.as_deref().filter(|moving| pool != Some(&moving.to))
     }
 
+    pub(crate) fn volume_moves(&self) -> impl Iterator<Item = &VolumeMove> {
+        self.open_operations().filter_map(|operation| operation.status.volume_move.as_deref())
+    }
+
     /// The retained finished operations, in the order in which they finished.
     pub(crate) fn finished_operations(&self) -> impl DoubleEndedIterator<Item = &Operation> {
         let [first, last] = [0, u64::MAX].map(|index| OperationKey::Finished(LogIndex(index)));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use novacron_controlplane_core::command::OperationCommand;
+use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::operation::{Operation, OperationSubject, VolumeMove};
 use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::Clock;
@@ -87,6 +88,12 @@ impl VolumeMover {
             Ok(Ok((CallResponse::Rejected(CallRejection::Rejected(reason)), _))) => Some(reason),
             _ if self.cluster.state().host(host).is_none() => {
                 Some("its host was removed".to_owned())
+            }
+            // A host that is not asked any more does not finish the move by itself.
+            _ if is_cancelled
+                && !self.cluster.state().host(host).is_some_and(Host::is_connected) =>
+            {
+                Some("its host is unreachable".to_owned())
             }
             _ => return Ok(()),
         };

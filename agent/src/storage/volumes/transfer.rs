@@ -1,11 +1,12 @@
 //! Moves a detached volume to another pool, in the background.
 //!
 //! The copy becomes the volume before the original is deleted, so a crash can leave two but never
-//! none.
+//! none. That step needs a recent request, because a host that is cut off may have been removed, or
+//! its move cancelled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use novacron_protocol::limits::{DISK_MOVES_PER_HOST_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::storage::volume::Volume;
@@ -30,6 +31,8 @@ pub(super) struct VolumeMove {
     /// The source and destination pools.
     pools: [Option<Name>; 2],
     cancellation: CancellationToken,
+    /// When the control plane last asked for the move.
+    asked_at: Arc<Mutex<Instant>>,
     result: MoveResult,
 }
 
@@ -37,6 +40,12 @@ pub(super) struct VolumeMove {
 const DRAFTS: &str = "moving";
 /// How long a request waits for the copy. Shorter than the timeout of the call.
 const WAIT: Duration = Duration::from_secs(3);
+
+/// How long a request allows a finished copy to replace the original. No longer than the control
+/// plane takes to find a host disconnected.
+const REQUEST_TTL: Duration = Duration::from_secs(10);
+/// How long a finished copy waits for such a request before it is discarded.
+const UNCLAIMED_MAX: Duration = Duration::from_secs(24 * 3600);
 
 impl VolumeStore {
     /// Starts moving volume `id` from the first of `pools` to the second, unless that move is running.
@@ -47,7 +56,7 @@ impl VolumeStore {
         pools: [Option<Name>; 2],
         is_cancelled: bool,
     ) -> Option<StorageResult<()>> {
-        let mut result = match self.begin_move(id, pools, is_cancelled) {
+        let mut result = match self.begin_move(id, pools, is_cancelled)? {
             Ok(result) => result,
             Err(error) => return Some(Err(error)),
         };
@@ -56,12 +65,13 @@ impl VolumeStore {
         ended
     }
 
+    /// Returns `None` while an earlier move of the volume is ending.
     fn begin_move(
         &self,
         id: VolumeId,
         pools: [Option<Name>; 2],
         is_cancelled: bool,
-    ) -> StorageResult<MoveResult> {
+    ) -> Option<StorageResult<MoveResult>> {
         let mut moves = self.moves.lock();
         let keeps_failures = moves.len() < VOLUMES_PER_HOST_MAX;
         moves.retain(|_, known| {
@@ -73,43 +83,53 @@ impl VolumeStore {
                 if is_cancelled {
                     known.cancellation.cancel();
                 }
-                return Ok(known.result.clone());
+                *known.asked_at.lock() = Instant::now();
+                return Some(Ok(known.result.clone()));
             }
+            // A volume has one move at a time, so the control plane has given the earlier one up.
             Some(known) if known.result.borrow().is_none() => {
-                return Err(refused("it is moving to another pool"));
+                known.cancellation.cancel();
+                return None;
             }
             _ if running >= DISK_MOVES_PER_HOST_MAX && !is_cancelled => {
-                return Err(refused("its host is moving too many others"));
+                return Some(Err(refused("its host is moving too many others")));
             }
             _ => {}
         }
         let ((result_tx, result), store) = (watch::channel(None), self.clone());
         let (cancellation, [from, to]) = (CancellationToken::new(), pools.clone());
-        moves.insert(
-            id,
-            VolumeMove { pools, cancellation: cancellation.clone(), result: result.clone() },
-        );
+        let asked_at = Arc::new(Mutex::new(Instant::now()));
+        let known = VolumeMove {
+            pools,
+            cancellation: cancellation.clone(),
+            asked_at: Arc::clone(&asked_at),
+            result: result.clone(),
+        };
+        moves.insert(id, known);
         tokio::spawn(async move {
             // A cancelled move still has to find out whether an earlier run has finished.
             let transfer = move || {
-                store.transfer(id, from.as_ref(), to.as_ref(), &|| {
-                    is_cancelled || cancellation.is_cancelled()
+                let should_abort = || is_cancelled || cancellation.is_cancelled();
+                store.transfer(id, from.as_ref(), to.as_ref(), &should_abort, &|| {
+                    asked_at.lock().elapsed()
                 })
             };
             let ended = blocking::run_long(transfer).await;
             result_tx
                 .send_replace(Some(ended.unwrap_or_else(|error| Err(refused(&error.to_string())))));
         });
-        Ok(result)
+        Some(Ok(result))
     }
 
-    /// Moves volume `id` between two pools. Blocks until it has moved. Idempotent.
+    /// Moves volume `id` between two pools. Blocks until it has moved. Idempotent. `request_age` gives the
+    /// time since the move was last asked for.
     pub(super) fn transfer(
         &self,
         id: VolumeId,
         from: Option<&Name>,
         to: Option<&Name>,
         should_abort: &dyn Fn() -> bool,
+        request_age: &dyn Fn() -> Duration,
     ) -> StorageResult<()> {
         let (volume, original) = match (self.find_in(from, id)?, self.find_in(to, id)?) {
             (Some(found), None) => found,
@@ -121,7 +141,8 @@ impl VolumeStore {
             return Err(refused("it holds snapshots of its former VM, which would be lost"));
         }
         let size = volume.size;
-        let copy = self.disk_of(&Volume { pool: to.cloned(), ..volume })?;
+        let moved = Volume { pool: to.cloned(), ..volume };
+        let copy = self.disk_of(&moved)?;
         for stale in copy.backend.list(DRAFTS)?.iter().filter(|it| it.starts_with(&id.to_string()))
         {
             copy.backend.remove(&PoolKey::new(DRAFTS, stale))?;
@@ -131,7 +152,13 @@ impl VolumeStore {
         let draft = PoolKey::new(DRAFTS, format!("{id}.{}{ENDING}", Uuid::new_v4()));
         let running = self.dirs.copies.begin(id.as_uuid(), should_abort);
         copy.backend.import(&draft, &original.location(), None, &running)?;
+        while (REQUEST_TTL..UNCLAIMED_MAX).contains(&request_age()) && !should_abort() {
+            std::thread::sleep(WAIT);
+        }
+        let is_wanted =
+            request_age() < REQUEST_TTL && !should_abort() && self.disk_of(&moved).is_ok();
         let published = original.size().and_then(|now| match now == Some(size) {
+            true if !is_wanted => Err(refused("the move was cancelled, or its pool deleted")),
             true => copy.backend.rename(&draft, &copy.key),
             false => Err(refused("it was attached, resized or deleted during the copy")),
         });

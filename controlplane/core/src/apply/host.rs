@@ -151,6 +151,11 @@ impl Transaction<'_> {
                  the host is permanently lost"
             ));
         }
+        if self.volume_moves().any(|moving| moving.host == id) {
+            return Err(conflict!(
+                "cannot remove {host}: it is moving a volume; wait, or cancel that operation"
+            ));
+        }
         if let Some(vm) = only_here {
             return Err(conflict!(
                 "cannot remove {host}: it holds the only replica of VM {vm}, whose host is \

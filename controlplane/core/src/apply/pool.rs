@@ -87,6 +87,12 @@ impl Transaction<'_> {
         if let Some(host) = hosts.find(|it| it.status.leftovers.iter().any(|vm| uses(&vm.spec))) {
             return Some(format!("{host} has yet to release the disks of its former VMs"));
         }
+        if self
+            .volume_moves()
+            .any(|moving| [&moving.from, &moving.to].map(Option::as_ref).contains(&name))
+        {
+            return Some("a volume is moving into or out of it".to_owned());
+        }
         // Storage that is permanently lost cannot be emptied. Deleting its pool deletes no data.
         self.pool_hosts(pool, PoolHealth::Ready).next()?;
         match (self.pool_volumes(pool).len(), status.removals.len()) {

@@ -124,7 +124,11 @@ impl Transaction<'_> {
         copier.require_capability(Capability::Volumes)?;
         let refuse = |cause: String| Err(conflict!("cannot move volume {name}: {cause}"));
         match self.volume_move(id) {
-            Some(moving) if moving.to.as_ref() == to && moving.cancelled_by.is_none() => {
+            Some(moving)
+                if moving.to.as_ref() == to
+                    && moving.cancelled_by.is_none()
+                    && (moving.host == host || self.is_shared_pool(to)) =>
+            {
                 return Ok(Outcome::Done);
             }
             Some(_) => return refuse("another move of it has not ended".to_owned()),
@@ -139,6 +143,7 @@ impl Transaction<'_> {
         if owner.status.deleted.contains(&id) {
             return refuse("it is being deleted".to_owned());
         }
+        to.map_or(Ok(()), |pool| self.check_pool_space(&project, pool, volume.size))?;
         if let Some(pool) = from.iter().chain(to).find(|pool| !copier.can_use_pool(pool)) {
             return refuse(format!("{copier} cannot use pool {pool}"));
         }
@@ -176,6 +181,12 @@ impl Transaction<'_> {
                 }
                 _ => OperationStatus::of(failure.cloned()),
             };
+            if status == OperationStatus::Done && moving.cancelled_by.is_some() {
+                let warning = Some(
+                    "the volume had moved before its host learned of the cancellation".to_owned(),
+                );
+                self.modify::<OperationSpec, _>(id, |_, progress| progress.warning = warning);
+            }
             self.end_operation(id, status);
         }
         Outcome::Done

@@ -1,10 +1,13 @@
 //! Moves of detached volumes.
 
-use novacron_controlplane_core::command::{HostCommand, OperationCommand};
+use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::{HostCommand, Manifest, OperationCommand};
 use novacron_controlplane_core::outcome::ApplyResult;
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::operation::OperationSubject;
+use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::storage::volume::Volume;
-use novacron_protocol::{ByteCount, VolumeId};
+use novacron_protocol::{ByteCount, ObjectId, VolumeId};
 
 use crate::fixture::{Fixture, host, id, name};
 
@@ -66,4 +69,28 @@ fn cancelled_move_ends_as_its_host_reports() {
         assert_eq!(lab.operation_on(subject), format!("move-volume {result}"));
         assert!(lab.state.volume_move(volume()).is_none());
     }
+}
+
+#[test]
+fn move_needs_a_pool_of_the_project_and_keeps_that_pool_from_being_deleted() {
+    let (mut lab, subject) = moving();
+    let pool = |lab: &Fixture, pool| lab.state.pool(&name(pool)).unwrap().clone();
+    let delete =
+        Command::Delete { id: ResourceId::Pool(pool(&lab, "fast").meta.id), expected: None };
+    assert!(lab.apply(delete.clone()).unwrap_err().message.contains("a volume is moving"));
+    let operation = lab.state.latest_operation_on(subject).unwrap().meta.id;
+    lab.apply(OperationCommand::EndVolumeMove { operation, failure: Some("full".to_owned()) })
+        .unwrap();
+    lab.apply(delete).unwrap();
+
+    lab.apply(Command::create(Manifest::new(
+        ObjectId::from_uuid(id(9)),
+        name("other"),
+        ProjectSpec::default(),
+    )))
+    .unwrap();
+    let mut slow = Manifest::from(&pool(&lab, "slow"));
+    slow.spec.settings.projects = [name("other")].into();
+    lab.apply(Command::update(slow, None)).unwrap();
+    assert!(move_to(&mut lab, "slow").unwrap_err().message.contains("is not among the projects"));
 }

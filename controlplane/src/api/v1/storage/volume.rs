@@ -209,7 +209,7 @@ async fn move_to_pool(ctx: RequestContext, Json(body): Json<MoveVolume>) -> ApiR
         if let Some(reason) = latest.and_then(|operation| operation.status.state.reason()) {
             return Err(ApiError::new(ProblemCode::Conflict, reason.to_owned()));
         }
-    } else if state.volume_move(volume).is_none() {
+    } else if state.volume_move(volume).is_none_or(|moving| moving.to != to) {
         let command = OperationCommand::MoveVolume { volume, host: host.meta.id, to: to.clone() };
         ctx.submit(command, true).await?;
         check_capacity(&ctx, host, to.as_ref(), known.size)?;
