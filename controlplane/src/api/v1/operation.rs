@@ -114,22 +114,31 @@ async fn cancel(ctx: RequestContext) -> ApiResult {
     respond_with_target::<OperationSpec>(&ctx, &change.state)
 }
 
-/// Requires the permission of the route that ends the same work, such as `POST /upgrade/rollback`.
+/// Requires the permission that would start or undo the same work, such as deleting the new VM.
 fn authorize_cancel(
     ctx: &RequestContext,
     state: &State,
     operation: &Operation,
 ) -> Result<(), ApiError> {
+    use OperationKind::{CloneVm, CreateVm, TestFailover};
     let kind = match operation.spec.subject {
+        OperationSubject::Vm(_) => AccessKind::Vms,
+        OperationSubject::Image(_) => AccessKind::Images,
+        OperationSubject::Host(_) => AccessKind::Hosts,
+        OperationSubject::Backup(_) => AccessKind::Backups,
+        OperationSubject::Repository(_) => AccessKind::Repositories,
         OperationSubject::Upgrade => AccessKind::Upgrades,
+        OperationSubject::Authority => AccessKind::Keys,
         OperationSubject::Rebalancer => AccessKind::Scheduling,
         OperationSubject::Drill(_) => AccessKind::Drills,
         OperationSubject::Volume(_) => AccessKind::Volumes,
-        OperationSubject::RecoveryPlan(_) => AccessKind::Vms,
-        _ => return Ok(()),
+        OperationSubject::RecoveryPlan(_) => ctx.refuse_peers().map(|()| AccessKind::Vms)?,
     };
-    ctx.refuse_peers()?;
-    let verb =
-        if operation.spec.kind == OperationKind::TestFailover { Verb::Delete } else { Verb::Write };
-    ctx.caller.require(state, verb, kind, OperationSpec::project(operation))
+    let deletes = matches!(operation.spec.kind, CreateVm | CloneVm | TestFailover);
+    ctx.caller.require(
+        state,
+        if deletes { Verb::Delete } else { Verb::Write },
+        kind,
+        OperationSpec::project(operation),
+    )
 }

@@ -77,3 +77,16 @@ fn doctor_warns_until_a_host_has_joined() {
     member.host("h1");
     assert_eq!(grade(), "ok");
 }
+
+#[test]
+fn cancelling_needs_the_permission_for_its_effect() {
+    let member = TestMember::start();
+    let created = member.post("/vms", member.vm_body("web", member.image("tiny"))).expect(202).json;
+    assert_eq!(created["operation"]["cancel"]["deletes_vm"], true);
+    let rules = json!([{ "verbs": ["read", "write"], "kinds": ["operations", "vms"] }]);
+    member.post("/roles", json!({ "name": "editor", "spec": { "rules": rules } })).expect(201);
+    let token = member.project_user("ed", "default", "editor");
+    let path = format!("/operations/{}/cancel", created["operation"]["id"].as_str().unwrap());
+    member.request("POST", &path).bearer(&token).send(None).expect(403);
+    member.call("POST", &path, None).expect(200);
+}
