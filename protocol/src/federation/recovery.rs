@@ -147,6 +147,9 @@ pub struct OwnerReport {
     /// The VMs that a user removed from the plan. Only their replicas may be deleted.
     pub removed: BTreeSet<VmId>,
     pub state: RecoveryState,
+    /// Why the latest failover or failback did not start all VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_failure: Option<String>,
 }
 
 /// The definition of a VM in a recovery plan.

@@ -18,6 +18,7 @@ use crate::resources::federation::recovery::{
     PlanMember, RecoveryPlan, RecoveryPlanKey, RecoveryPlanStatus, one_line,
 };
 use crate::resources::host::HostKey;
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::replica::Replica;
 use crate::resources::vm::{Vm, VmKey};
 use crate::state::State;
@@ -225,6 +226,13 @@ impl State {
             && self.recovery_problem(plan).is_none()
     }
 
+    fn start_failure(&self, plan: &RecoveryPlan) -> Option<String> {
+        let latest = self.latest_operation_on(OperationSubject::RecoveryPlan(plan.meta.id))?;
+        let OperationStatus::Failed { reason } = &latest.status.state else { return None };
+        matches!(latest.spec.kind, OperationKind::FailOver | OperationKind::FailBack)
+            .then(|| one_line(reason))
+    }
+
     /// Builds this cluster's report on `plan`. Its user-data is still encrypted.
     pub fn plan_report(&self, plan: &RecoveryPlan) -> PlanReport {
         let RecoveryPlanStatus { progress, members, epoch, .. } = &plan.status;
@@ -234,6 +242,7 @@ impl State {
                 vms: members.iter().map(|member| member.vm.clone()).collect(),
                 removed: progress.former.clone(),
                 state: self.recovery_state(plan),
+                start_failure: self.start_failure(plan),
             })
         } else {
             let replicas = members.iter().filter_map(|member| {

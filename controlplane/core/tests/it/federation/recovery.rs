@@ -687,3 +687,19 @@ mod long {
         }
     }
 }
+
+#[test]
+fn failover_whose_vms_never_run_fails_in_both_clusters() {
+    let mut clusters = Clusters::ready();
+    clusters.0[EAST].fail_over(false).unwrap();
+    // The hosts of the standby cluster store replicas, but start no VM.
+    for side in [EAST, WEST].repeat(30) {
+        clusters.0[side].lab.now += 100;
+        clusters.0[EAST].run_vms();
+        clusters.replicate(side);
+        clusters.0[side].advance();
+        clusters.send(side);
+    }
+    let operation = |site: &Site| site.lab.operation_on(OperationSubject::RecoveryPlan(PLAN));
+    assert_eq!(clusters.0.each_ref().map(operation), ["fail-over failed"; 2]);
+}

@@ -1,11 +1,11 @@
 //! Keeps the operation of a recovery plan in step with the plan. A failover has one in each cluster.
 
-use novacron_protocol::federation::recovery::RecoveryState;
-use novacron_protocol::vm::VmStatus;
+use novacron_protocol::federation::recovery::{OwnerReport, RecoveryState};
+use novacron_protocol::vm::{TargetState, VmStatus};
 use novacron_protocol::{ObjectId, VmId};
 
 use crate::apply::transaction::Transaction;
-use crate::resources::federation::recovery::RecoveryPlan;
+use crate::resources::federation::recovery::{RecoveryPlan, one_line};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 
 impl Transaction<'_> {
@@ -15,6 +15,20 @@ impl Transaction<'_> {
         let subject = OperationSubject::RecoveryPlan(plan);
         if self.open_operation_on(subject).is_none_or(|open| open.spec.kind != kind) {
             self.begin_procedure(kind, subject);
+        }
+    }
+
+    /// Fails the old owner's operation if the new owner reports that its own has.
+    pub(super) fn accept_start_failure(&mut self, plan: ObjectId, report: &OwnerReport) {
+        let subject = OperationSubject::RecoveryPlan(plan);
+        let has_handed_over = self
+            .recovery_plan(plan)
+            .is_some_and(|plan| plan.status.progress.phase == Some(RecoveryState::Starting));
+        if let Some(reason) = report.start_failure.as_deref().filter(|_| has_handed_over) {
+            self.end_operation_on(
+                subject,
+                OperationStatus::of(Some(format!("in the peer, {}", one_line(reason)))),
+            );
         }
     }
 
@@ -54,7 +68,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Fails if the VM that `started` gives for a member of `plan` is missing, unplaced or failed.
+    /// Fails if the VM that `started` gives for a member of `plan` is missing, or not as it should be.
     fn startup_result(
         &self,
         plan: &RecoveryPlan,
@@ -63,8 +77,11 @@ impl Transaction<'_> {
         let down = plan.status.members.iter().find(|member| {
             let vm = started(member.vm.id).and_then(|id| self.vm(id));
             let vm = vm.filter(|vm| vm.meta.project == plan.meta.project);
-            let state = vm.map(|vm| vm.display_status(&self.observed(vm)));
-            matches!(state, None | Some(VmStatus::Pending | VmStatus::Failed))
+            vm.is_none_or(|vm| match vm.display_status(&self.observed(vm)) {
+                VmStatus::Running => false,
+                VmStatus::Pending | VmStatus::Failed => true,
+                _ => vm.status.target == TargetState::Running,
+            })
         });
         OperationStatus::of(down.map(|member| {
             let cause = self.recovery_problem(plan);

@@ -38,6 +38,7 @@ impl Transaction<'_> {
         report: &OwnerReport,
         mappings: &VmMappings,
     ) {
+        self.accept_start_failure(id, report);
         let is_busy = !matches!(report.state, RecoveryState::Syncing | RecoveryState::Ready);
         self.edit_progress(id, |progress| progress.phase = is_busy.then_some(report.state));
         let accepted = self.recovery_plan(id).and_then(|plan| plan.status.progress.accepted);
