@@ -22,6 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
 
+/// The cordon of a host that reboots. Other cordons stay after the reboot.
+pub(crate) const REBOOT_CORDON: &str = "rolling reboot";
+
 /// A hypervisor host. Its labels are copied from the inventory that its agent reports.
 pub type Host = Object<HostSpec>;
 

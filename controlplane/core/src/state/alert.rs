@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::State;
 use crate::resources::alert::defaults::built_in_rules;
 use crate::resources::alert::{AlertOutbox, AlertRule, FiringAlert};
-use crate::resources::host::Host;
+use crate::resources::host::{Host, REBOOT_CORDON};
 use crate::resources::identity::secret::SecretSpec;
 use crate::resources::operation::OperationSubject;
 use crate::resources::vm::Vm;
@@ -92,7 +92,9 @@ impl State {
     pub fn is_in_maintenance(&self, host: &Host) -> bool {
         let is_off =
             |vm: &Vm| matches!(vm.status.target, TargetState::Stopped | TargetState::Absent);
-        (host.spec.cordon.is_some() && self.vms_on(host.meta.id).all(is_off))
+        // A rolling reboot leaves a host that failed cordoned, and a failover leaves one empty.
+        let is_cordoned = host.spec.cordon.as_deref().is_some_and(|reason| reason != REBOOT_CORDON);
+        (is_cordoned && host.status.leftovers.is_empty() && self.vms_on(host.meta.id).all(is_off))
             || self.is_being_upgraded(|node| node.id == UpgradeNodeId::Host(host.meta.id))
     }
 
@@ -108,16 +110,26 @@ impl State {
     fn is_planned(&self, alert: &Alert, at: Timestamp) -> bool {
         match alert.rule.as_str() {
             "host-unreachable" | "host-metrics-absent" | "link-loss" | "link-rtt" => {
-                self.alert_host(&alert.labels).is_some_and(|host| self.is_in_maintenance(host))
+                let site =
+                    alert.labels.get("site").into_iter().flat_map(|site| self.site_hosts(site));
+                let hosts = self.alert_host(&alert.labels).map_or_else(
+                    || site.filter_map(|id| self.host(id)).collect(),
+                    |host| vec![host],
+                );
+                !hosts.is_empty() && hosts.into_iter().all(|host| self.is_in_maintenance(host))
             }
             "member-unreachable" => self.is_being_upgraded(|node| {
                 matches!(node.id, UpgradeNodeId::Member(_))
                     && alert.labels.get("peer").is_some_and(|peer| peer == node.name.as_str())
             }),
             "leader-changes" => {
-                self.latest_operation_on(OperationSubject::Upgrade).is_some_and(|upgrade| {
-                    upgrade.status.finished_at.is_none_or(|end| at <= end + LEADER_CHANGES_WINDOW)
-                })
+                let is_member = |node: &UpgradeNode| matches!(node.id, UpgradeNodeId::Member(_));
+                let operation = self.latest_operation_on(OperationSubject::Upgrade);
+                self.upgrade()
+                    .is_some_and(|upgrade| !upgrade.paused && upgrade.nodes.iter().any(is_member))
+                    && operation.is_some_and(|it| {
+                        it.status.finished_at.is_none_or(|end| at <= end + LEADER_CHANGES_WINDOW)
+                    })
             }
             _ => false,
         }

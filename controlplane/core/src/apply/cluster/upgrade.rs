@@ -17,13 +17,12 @@ use crate::command::{MemberRelease, UpgradeCommand, UpgradeProgress};
 use crate::constraints::upgrade::plan;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::event::EventKind;
+use crate::resources::host::REBOOT_CORDON;
 use crate::resources::image::ImageSpec;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 
 /// Maximum age of the control-plane backup that must precede an upgrade.
 const BACKUP_AGE_MAX: Millis = Millis(3600 * 1000);
-/// The cordon of a host that reboots. Other cordons stay after the reboot.
-const REBOOT_CORDON: &str = "rolling reboot";
 
 impl Transaction<'_> {
     pub(crate) fn execute_upgrade(&mut self, command: &UpgradeCommand) -> ApplyResult {

@@ -400,3 +400,17 @@ fn drained_host_raises_no_alert_until_it_is_uncordoned() {
     lab.apply(HostCommand::Uncordon { host: host(2) }.into());
     assert_eq!(lab.step(15, nothing()), "+host-unreachable host=h2 site=a");
 }
+
+#[test]
+fn site_in_maintenance_is_silent_unless_a_host_failed_its_reboot() {
+    for (reason, sent) in [("new rack", ""), ("rolling reboot", "+host-unreachable site=a")] {
+        let mut lab = AlertLab::new(above_one(), 0);
+        lab.cluster.act(1, VmAction::Stop(StopMode::Force), 9).unwrap();
+        for (n, reason) in [(1, "new rack"), (2, reason)] {
+            lab.apply(HostCommand::Cordon { host: host(n), reason: reason.to_owned() }.into());
+            lab.connect(n, Connectivity::Disconnected);
+        }
+        lab.round(15, &[]);
+        assert_eq!(lab.step(120, QueryResult::default()), sent);
+    }
+}
