@@ -158,12 +158,14 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
                 Revert | Restore | RestoreSomeDisks => {
                     matches!(activity, BeingCloned | BeingBackedUp)
                 }
-                Delete | DetachDisk => matches!(activity, BeingCloned),
+                Delete | DetachDisk | TakeSnapshot | ChangeHardware => {
+                    matches!(activity, BeingCloned)
+                }
                 BackUp => matches!(activity, ReceivingDisks),
                 Preempt => matches!(activity, Busy),
                 Start | Stop | ForceStop | Restart | Pause | Resume | Reset => false,
-                KeepPowerState | EndPreemption | TakeSnapshot | DeleteSnapshot | Clone => false,
-                Edit | ChangeHardware | Rename | Repin | PlaceReplica | FailOver => false,
+                KeepPowerState | EndPreemption | DeleteSnapshot | Clone => false,
+                Edit | Rename | Repin | PlaceReplica | FailOver => false,
             };
             if conflicts { Refuse } else { Allow }
         }
@@ -174,7 +176,8 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
 pub(crate) const fn admit_0_2(activity: VmActivity, request: VmRequest) -> Admission {
     use {VmActivity as A, VmRequest as R};
     match (activity, request) {
-        (_, R::KeepPowerState) | (A::BeingCloned, R::Revert) => Admission::Allow,
+        (_, R::KeepPowerState)
+        | (A::BeingCloned, R::Revert | R::TakeSnapshot | R::ChangeHardware) => Admission::Allow,
         (A::BeingBackedUp, R::Revert | R::Restore | R::RestoreSomeDisks) => Admission::Allow,
         (A::Migrating | A::MovingDisks, R::TakeSnapshot | R::Revert | R::DeleteSnapshot) => {
             Admission::Cancel
