@@ -35,12 +35,6 @@ pub struct PeerReply {
     body: Option<Bytes>,
 }
 
-impl PeerReply {
-    pub fn with_body(response: FederationResponse, body: Bytes) -> Self {
-        Self { response, body: Some(body) }
-    }
-}
-
 impl From<FederationResponse> for PeerReply {
     fn from(response: FederationResponse) -> Self {
         Self { response, body: None }

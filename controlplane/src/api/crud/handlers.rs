@@ -8,10 +8,11 @@ use axum::http::StatusCode;
 use novacron_api::resource::{ReferringObject, ResourceManifest, UpdatePlan, UsedBy};
 use novacron_api::{Page, ProblemCode};
 use novacron_controlplane_core::command::Manifest;
-use novacron_controlplane_core::state::references::{OnDelete, Reference, ResourceSummary};
+use novacron_controlplane_core::resources::ResourceKind;
+use novacron_controlplane_core::state::references::{OnDelete, ResourceSummary};
 use novacron_controlplane_core::store::{Object, default_project};
 use novacron_controlplane_core::{Command, Outcome, State};
-use novacron_protocol::identity::access::Verb;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::limits::PAGE_LIMIT_MAX;
 use novacron_protocol::{Labels, Name};
 use serde_json::json;
@@ -94,26 +95,31 @@ pub(super) async fn get<S: ApiKind>(mut ctx: RequestContext) -> ApiResult {
 
 pub(super) async fn used_by<S: ApiKind>(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let users = read.state.users_of(ctx.find::<S>(&read.state)?);
-    Ok(ApiResponse::ok(&visible_users(&ctx, &read.state, &users)).read_from(&read))
-}
-
-fn visible_users(
-    ctx: &RequestContext,
-    state: &State,
-    users: &[(&Reference, ResourceSummary)],
-) -> UsedBy {
-    let visible = users.iter().filter(|(reference, user)| {
-        ctx.caller.may(state, Verb::Read, reference.from.access(), user.project.as_ref())
+    let (state, object) = (&read.state, ctx.find::<S>(&read.state)?);
+    let users = state.users_of(object).into_iter().map(
+        |(reference, ResourceSummary { project, name, .. })| {
+            let (kind, blocks_deletion) =
+                (reference.from.to_string(), reference.on_delete == OnDelete::Refuse);
+            (reference.from.access(), ReferringObject { kind, project, name, blocks_deletion })
+        },
+    );
+    // Volumes are not stored resources, so the table of references lacks them.
+    let pool = state.pool(&object.meta.name).filter(|_| S::KIND == ResourceKind::Pool);
+    let volumes = pool.into_iter().flat_map(|pool| state.pool_volumes(pool)).map(|volume| {
+        let (project, name) =
+            (Some(volume.project.clone().unwrap_or_else(default_project)), volume.name.clone());
+        (
+            AccessKind::Volumes,
+            ReferringObject { kind: "volume".to_owned(), project, name, blocks_deletion: true },
+        )
     });
-    let items = visible.map(|(reference, user)| ReferringObject {
-        kind: reference.from.to_string(),
-        project: user.project.clone(),
-        name: user.name.clone(),
-        blocks_deletion: reference.on_delete == OnDelete::Refuse,
-    });
-    let items = Vec::from_iter(items.take(PAGE_LIMIT_MAX as usize));
-    UsedBy { omitted: (users.len() - items.len()) as u64, items }
+    let users = Vec::from_iter(users.chain(volumes));
+    let visible = users
+        .iter()
+        .filter(|(kind, user)| ctx.caller.may(state, Verb::Read, *kind, user.project.as_ref()));
+    let items = Vec::from_iter(visible.map(|(_, user)| user.clone()).take(PAGE_LIMIT_MAX as usize));
+    Ok(ApiResponse::ok(&UsedBy { omitted: (users.len() - items.len()) as u64, items })
+        .read_from(&read))
 }
 
 pub(super) async fn create<S: Creatable>(
@@ -123,12 +129,19 @@ pub(super) async fn create<S: Creatable>(
     let dry_run = ctx.params.flag("dry_run")?;
     let NewObject { id, spec, token } = S::create(ctx.new_id(), body.spec)?;
     S::authorize(&ctx, None, &spec)?;
+    let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
+    submit_new(&ctx, manifest, token, dry_run).await
+}
+
+/// Creates an object in the request's project, and responds with it and its credential `token`.
+pub(crate) async fn submit_new<S: ApiKind>(
+    ctx: &RequestContext,
+    manifest: Manifest<S>,
+    token: Option<String>,
+    dry_run: bool,
+) -> ApiResult {
     let project = if S::IN_PROJECT { ctx.project().clone() } else { default_project() };
-    let command = Command::create(Manifest {
-        project,
-        labels: body.labels,
-        ..Manifest::new(id, body.name, spec)
-    });
+    let (id, command) = (manifest.id, Command::create(Manifest { project, ..manifest }));
     let change = ctx.submit(command, dry_run).await.map_err(|e| e.with_spec_at("/spec"))?;
     // Use the resource id from the command's outcome: for a retried request, it is the id that the
     // first attempt generated.

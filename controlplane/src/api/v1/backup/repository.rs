@@ -21,7 +21,7 @@ use novacron_repository::RepositoryKey;
 use novacron_repository::access::open_store;
 
 use crate::api::context::Api;
-use crate::api::crud::handlers::{check_unchanged, respond_with_target};
+use crate::api::crud::handlers::{check_unchanged, respond_with_target, submit_new};
 use crate::api::crud::{self, ApiKind};
 use crate::api::http::extract::check_bounds;
 use crate::api::http::problem::unexpected_outcome;
@@ -84,18 +84,7 @@ async fn create(
     let dry_run = ctx.params.flag("dry_run")?;
     let (id, spec) = (ObjectId::from_uuid(ctx.new_id()), seal(&ctx, None, body.spec).await?);
     let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
-    let change = ctx.submit(Command::create(manifest), dry_run).await?;
-    // For a retried request, the outcome has the id that the first attempt generated.
-    let Outcome::Stored(stored) = change.outcome else {
-        return Err(unexpected_outcome(&change.outcome));
-    };
-    let created = find::object(&change.state, ctx.project(), &stored.to_string())?;
-    let body = RepositorySpec::view(&ctx.api, &change.state, created);
-    if dry_run {
-        return Ok(ApiResponse::ok(&body));
-    }
-    let response = ApiResponse::json(StatusCode::CREATED, &body);
-    Ok(response.etag(created.meta.generation).after(&change.state))
+    submit_new(&ctx, manifest, None, dry_run).await
 }
 
 async fn update(

@@ -1,6 +1,5 @@
 //! Handlers for `/schedules`.
 
-use axum::http::StatusCode;
 use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_api::schedule::{NextRuns, RunList, RunView, ScheduleView};
 use novacron_controlplane_core::command::ScheduleCommand;
@@ -9,7 +8,7 @@ use novacron_controlplane_core::resources::backup::schedule::{
 };
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::store::Manifest;
-use novacron_controlplane_core::{Command, Outcome, State};
+use novacron_controlplane_core::{Command, State};
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::limits::SCHEDULE_NAME_LEN_MAX;
 use novacron_protocol::metrics::alert::ReceiverTarget;
@@ -17,14 +16,14 @@ use novacron_protocol::schedule::{CronTimes, ScheduleAction, ScheduleSettings};
 use novacron_protocol::{Labels, ObjectId, UtcTime};
 
 use crate::api::context::Api;
-use crate::api::crud::handlers::{self, check_unchanged, respond_with_target};
+use crate::api::crud::handlers::{self, check_unchanged, respond_with_target, submit_new};
 use crate::api::crud::{self, ApiKind};
-use crate::api::http::problem::{check_fields, unexpected_outcome};
+use crate::api::diff;
+use crate::api::http::problem::check_fields;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::api::v1::view;
-use crate::api::{diff, find};
 use crate::telemetry::notify;
 
 const NEXT_RUNS: usize = 5;
@@ -140,21 +139,9 @@ async fn create(
         return Err(ApiError::invalid("/name", message));
     }
     let spec = prepare(&ctx, &ctx.read_latest().await?.state, body.spec)?;
-    let (id, project) = (ObjectId::from_uuid(ctx.new_id()), ctx.project().clone());
-    let manifest = Manifest { id, project, name: body.name, labels: body.labels, spec };
-    let change = ctx.submit(Command::create(manifest), dry_run).await;
-    let change = change.map_err(|error| error.with_spec_at("/spec"))?;
-    // For a retried request, the outcome has the id that the first attempt generated.
-    let Outcome::Stored(stored) = change.outcome else {
-        return Err(unexpected_outcome(&change.outcome));
-    };
-    let schedule: &Schedule = find::object(&change.state, ctx.project(), &stored.to_string())?;
-    let view = ScheduleSpec::view(&ctx.api, &change.state, schedule);
-    if dry_run {
-        return Ok(ApiResponse::ok(&view));
-    }
-    let response = ApiResponse::json(StatusCode::CREATED, &view);
-    Ok(response.etag(schedule.meta.generation).after(&change.state))
+    let id = ObjectId::from_uuid(ctx.new_id());
+    let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
+    submit_new(&ctx, manifest, None, dry_run).await
 }
 
 async fn update(

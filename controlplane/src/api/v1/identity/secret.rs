@@ -1,20 +1,18 @@
 //! Handlers for `/secrets`.
 
-use axum::http::StatusCode;
 use novacron_api::identity::secret::{SecretValue, SecretView};
 use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::store::{Manifest, Object};
-use novacron_controlplane_core::{Command, Outcome, State};
+use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::secret::{REDACTED, Sealed};
 use novacron_protocol::limits::SECRET_BYTES_MAX;
 
 use crate::api::context::Api;
-use crate::api::crud::handlers::{check_unchanged, respond_with_target};
+use crate::api::crud::handlers::{check_unchanged, respond_with_target, submit_new};
 use crate::api::crud::{self, ApiKind};
-use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
@@ -56,19 +54,9 @@ async fn create(
 ) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let spec = SecretSpec { value: seal(&ctx, None, &body.spec.value).await? };
-    let (id, project) = (ObjectId::from_uuid(ctx.new_id()), ctx.project().clone());
-    let manifest = Manifest { id, project, name: body.name, labels: body.labels, spec };
-    let change = ctx.submit(Command::create(manifest), dry_run).await?;
-    // For a retried request, the outcome has the id that the first attempt generated.
-    let Outcome::Stored(stored) = change.outcome else {
-        return Err(unexpected_outcome(&change.outcome));
-    };
-    let secret = find::object::<SecretSpec>(&change.state, ctx.project(), &stored.to_string())?;
-    if dry_run {
-        return Ok(ApiResponse::ok(&redacted(secret)));
-    }
-    let response = ApiResponse::json(StatusCode::CREATED, &redacted(secret));
-    Ok(response.etag(secret.meta.generation).after(&change.state))
+    let id = ObjectId::from_uuid(ctx.new_id());
+    let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
+    submit_new(&ctx, manifest, None, dry_run).await
 }
 
 async fn update(

@@ -1,26 +1,25 @@
 //! Handlers for `/instance-groups`.
 
-use axum::http::StatusCode;
 use novacron_api::group::{InstanceGroupView, InstanceList, InstanceView};
 use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::scheduling::group::InstanceGroup;
 use novacron_controlplane_core::store::Manifest;
-use novacron_controlplane_core::{Command, Outcome, State};
+use novacron_controlplane_core::{Command, State};
 use novacron_protocol::group::InstanceGroupSpec;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::vm::{VmSpec, VmStatus};
 use novacron_protocol::{ByteCount, Digest, ImageId, ObjectId, VcpuCount};
 
 use crate::api::context::Api;
-use crate::api::crud::handlers::{check_unchanged, respond_with_target};
+use crate::api::crud::handlers::{check_unchanged, respond_with_target, submit_new};
 use crate::api::crud::{self, ApiKind};
-use crate::api::http::problem::{check_fields, unexpected_outcome};
+use crate::api::diff;
+use crate::api::http::problem::check_fields;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::view;
 use crate::api::v1::vm::{cloud_init, user_data};
-use crate::api::{diff, find};
 
 pub(crate) fn group() -> RouteGroup {
     let template = VmSpec::new(VcpuCount(1), ByteCount::gib(1), ImageId(Digest::of(b"example")));
@@ -81,21 +80,9 @@ async fn create(
 ) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     prepare(&ctx, None, &mut body.spec).await?;
-    let (id, project) = (ObjectId::from_uuid(ctx.new_id()), ctx.project().clone());
-    let manifest = Manifest { id, project, name: body.name, labels: body.labels, spec: body.spec };
-    let change = ctx.submit(Command::create(manifest), dry_run).await;
-    let change = change.map_err(|error| error.with_spec_at("/spec"))?;
-    // For a retried request, the outcome has the id that the first attempt generated.
-    let Outcome::Stored(stored) = change.outcome else {
-        return Err(unexpected_outcome(&change.outcome));
-    };
-    let group: &InstanceGroup = find::object(&change.state, ctx.project(), &stored.to_string())?;
-    let view = InstanceGroupSpec::view(&ctx.api, &change.state, group);
-    if dry_run {
-        return Ok(ApiResponse::ok(&view));
-    }
-    let response = ApiResponse::json(StatusCode::CREATED, &view);
-    Ok(response.etag(group.meta.generation).after(&change.state))
+    let id = ObjectId::from_uuid(ctx.new_id());
+    let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, body.spec) };
+    submit_new(&ctx, manifest, None, dry_run).await
 }
 
 async fn update(

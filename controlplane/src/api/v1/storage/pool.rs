@@ -1,24 +1,22 @@
 //! Handlers for `/pools`.
 
-use axum::http::StatusCode;
 use novacron_api::pool::{PoolProblem, StoragePoolView};
 use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_controlplane_core::resources::pool::{StoragePool, StoragePoolSpec};
 use novacron_controlplane_core::store::Manifest;
-use novacron_controlplane_core::{Command, Outcome, State};
+use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::storage::pool::{PoolBackend, PoolHealth, PoolSettings};
 
 use crate::api::context::Api;
-use crate::api::crud::handlers::{check_unchanged, respond_with_target};
+use crate::api::crud::handlers::{check_unchanged, respond_with_target, submit_new};
 use crate::api::crud::{self, ApiKind};
-use crate::api::http::problem::unexpected_outcome;
+use crate::api::diff;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
 use crate::api::v1::view;
-use crate::api::{diff, find};
 use crate::secrets::SealPurpose;
 
 const PROBLEMS_MAX: usize = 100;
@@ -74,18 +72,7 @@ async fn create(
     let dry_run = ctx.params.flag("dry_run")?;
     let (id, spec) = (ObjectId::from_uuid(ctx.new_id()), seal(&ctx, None, body.spec).await?);
     let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
-    let change = ctx.submit(Command::create(manifest), dry_run).await?;
-    // For a retried request, the outcome has the id that the first attempt generated.
-    let Outcome::Stored(stored) = change.outcome else {
-        return Err(unexpected_outcome(&change.outcome));
-    };
-    let created = find::object(&change.state, ctx.project(), &stored.to_string())?;
-    let body = StoragePoolSpec::view(&ctx.api, &change.state, created);
-    if dry_run {
-        return Ok(ApiResponse::ok(&body));
-    }
-    let response = ApiResponse::json(StatusCode::CREATED, &body);
-    Ok(response.etag(created.meta.generation).after(&change.state))
+    submit_new(&ctx, manifest, None, dry_run).await
 }
 
 async fn update(
