@@ -10,17 +10,15 @@ use crate::{ByteCount, Name};
 pub const CAPACITY_ROWS_MAX: usize = 1_000;
 
 /// Identical VMs to add to the request's project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WhatIfAddition {
     pub count: u32,
     pub spec: VmSpec,
 }
 
 /// The effect of a failure on the VMs that were running or paused on the failed hosts.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FailureImpact {
     pub failed_hosts: usize,
     /// Number of VMs that restart on another host.
@@ -34,8 +32,7 @@ pub struct FailureImpact {
 }
 
 /// The outcome for one VM if its host fails.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AffectedVm {
     pub project: Name,
     pub name: Name,
@@ -47,8 +44,7 @@ pub struct AffectedVm {
 }
 
 /// The placement of added VMs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AdditionImpact {
     pub requested: u32,
     pub placed: u32,
@@ -60,16 +56,14 @@ pub struct AdditionImpact {
 }
 
 /// The number of added VMs on one host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostAddition {
     pub host: Name,
     pub vms: u32,
 }
 
 /// Response of `GET /failover-capacity`: the N+1 reservations.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FailoverCapacity {
     /// Number of HA VMs for which another host reserves capacity.
     pub reserved: usize,
@@ -82,8 +76,7 @@ pub struct FailoverCapacity {
 }
 
 /// The capacity that one host keeps free for the HA VMs of other hosts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StandbyHost {
     pub host: Name,
     pub vms: usize,

@@ -6,8 +6,7 @@ pub mod upgrade;
 use serde::{Deserialize, Serialize};
 
 /// Number of objects of each kind in the cluster.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterCounts {
     pub members: u32,
     pub voters: u32,

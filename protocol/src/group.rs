@@ -12,9 +12,8 @@ use crate::{Bounded as _, Labels, Name, SpecError, UtcTime};
 pub const GROUP_LABEL: &str = "instance-group";
 
 /// A VM template, and rules for the VMs (instances) that are created from it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InstanceGroupSpec {
     /// The spec of each instance. A change starts a rolling update.
     pub template: VmSpec,
@@ -35,9 +34,8 @@ pub struct InstanceGroupSpec {
 }
 
 /// Places about the same number of a group's instances in each failure domain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupSpread {
     pub topology: FailureDomain,
     /// Whether an instance stays pending if placing it would make two domains differ by two.
@@ -46,9 +44,8 @@ pub struct GroupSpread {
 }
 
 /// An instance passes its health check while it runs and `command`, if set, succeeds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HealthCheck {
     /// Program and arguments that the guest agent runs every 10 s. It must exit with 0 within 5 s.
     pub command: Vec<String>,
@@ -68,9 +65,8 @@ impl Default for HealthCheck {
 }
 
 /// Limits on the replacement of instances. At least one must be above zero.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RollingUpdate {
     /// How many instances may exist beyond the group's size.
     pub max_surge: u32,
@@ -85,9 +81,8 @@ impl Default for RollingUpdate {
 }
 
 /// Sizes a group so that the mean of a metric over its instances is near a target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AutoscalePolicy {
     /// Smallest size, at least 1.
     pub min: u32,
@@ -134,8 +129,7 @@ impl AutoscalePolicy {
 /// A measure of an instance's load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Display, EnumString)]
+#[derive(utoipa::ToSchema, Display, EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ScalingMetric {
     #[default]
@@ -243,8 +237,7 @@ impl InstanceGroupSpec {
 /// The condition of an instance, as its group has recorded it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Display, VariantArray)]
+#[derive(utoipa::ToSchema, Display, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum InstanceHealth {
     /// The instance has not been healthy yet.
@@ -259,8 +252,7 @@ pub enum InstanceHealth {
 }
 
 /// A change of a group's size by the autoscaler.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct GroupScaling {
     pub at: UtcTime,
     pub from: u32,

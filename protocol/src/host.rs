@@ -99,8 +99,7 @@ impl HostInventory {
 }
 
 /// The physical CPUs of a host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostCpu {
     /// CPU architecture, such as `x86_64` or `aarch64`.
     pub architecture: String,
@@ -109,8 +108,9 @@ pub struct HostCpu {
 }
 
 /// The virtual CPUs, machine types and firmware that a host can give to guests.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
 pub struct HostPlatform {
     /// Whether guests run with KVM instead of software emulation.
     pub kvm: bool,
@@ -119,7 +119,7 @@ pub struct HostPlatform {
     /// Usable values of `cpu_model`, best first.
     pub cpu_models: Vec<LocalName>,
     /// The host's CPU features that a baseline can contain.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub cpu_features: CpuFeatures,
     /// Machine types, newest first.
     pub machines: Vec<LocalName>,
@@ -127,7 +127,7 @@ pub struct HostPlatform {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deprecated_machines: Vec<LocalName>,
     /// The versioned machine type that each alias, such as `q35`, stands for.
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    #[schema(value_type = BTreeMap<String, String>)]
     pub machine_aliases: BTreeMap<LocalName, LocalName>,
     /// Whether UEFI firmware is installed.
     pub uefi: bool,
@@ -149,8 +149,19 @@ fn shared_platform<'de, D: serde::Deserializer<'de>>(
 }
 
 /// The newest Microsoft certificates that are enrolled in a host's UEFI variable template.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    Display,
+    utoipa::ToSchema,
+)]
 pub enum SecureBootKeys {
     #[serde(rename = "microsoft-2011")]
     #[strum(serialize = "Microsoft's 2011 certificates")]
@@ -180,8 +191,7 @@ pub struct PoolCapacity {
 }
 
 /// The bridges and libvirt networks that NICs can connect to on a host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostNetworks {
     /// Names of the Linux bridges.
     pub bridges: BTreeSet<LocalName>,
@@ -197,8 +207,19 @@ impl HostNetworks {
 }
 
 /// Resources that the scheduler may allocate to VMs, excluding those reserved for the host itself.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+)]
 pub struct HostCapacity {
     /// Number of vCPUs that may be allocated to VMs, including CPU overcommit.
     pub cpus: VcpuCount,
@@ -208,8 +229,9 @@ pub struct HostCapacity {
 }
 
 /// Utilization summary sent with every heartbeat. It is the only live data that placement uses.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema,
+)]
 pub struct HostSummary {
     /// Utilization of all host CPUs in thousandths, from 0 (idle) to 1000 (fully busy).
     pub cpu_busy_permille: u16,
@@ -221,7 +243,7 @@ pub struct HostSummary {
 /// Whether the agent can reach its hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub enum HypervisorHealth {
     Ready,
     /// libvirtd is not responding. VMs keep running but cannot be managed.
@@ -229,12 +251,9 @@ pub enum HypervisorHealth {
 }
 
 /// Connection state of a host's agent, in lifecycle order.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Display, IntoStaticStr)]
+#[derive(Deserialize, utoipa::ToSchema, Display, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Connectivity {
     /// The host has joined, but its agent has not connected yet.
@@ -254,8 +273,7 @@ impl Connectivity {
 }
 
 /// Amounts of CPU, memory and disk space.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResourceAmounts {
     /// Virtual CPUs.
     pub cpus: VcpuCount,

@@ -73,8 +73,19 @@ impl MigrationOutcome {
 }
 
 /// Migration progress as reported by the source hypervisor.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+)]
 pub struct MigrationProgress {
     pub elapsed: Millis,
     /// Disk data to copy, excluding the base image. Grows as the guest writes.

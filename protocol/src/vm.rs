@@ -61,8 +61,7 @@ impl StopMode {
 /// The desired power state of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Display, IntoStaticStr)]
+#[derive(utoipa::ToSchema, Display, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum TargetState {
     Running,
@@ -74,12 +73,9 @@ pub enum TargetState {
 }
 
 /// The state of a VM as observed by its agent, in lifecycle order.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Display, IntoStaticStr, VariantArray)]
+#[derive(Deserialize, utoipa::ToSchema, Display, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VmState {
     /// The host has no domain or files of the VM.
@@ -205,8 +201,7 @@ pub struct LocalOverride {
 /// One-word summary of a VM's status, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(utoipa::ToSchema, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VmStatus {
     /// Waiting for a suitable host.

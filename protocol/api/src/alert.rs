@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// A built-in or custom alert rule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AlertRuleView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -18,16 +17,14 @@ pub struct AlertRuleView {
 }
 
 /// Response to `GET /alerts`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AlertList {
     /// The firing alerts, most severe first.
     pub items: Vec<AlertView>,
 }
 
 /// A silence or maintenance window.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SilenceView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -37,8 +34,7 @@ pub struct SilenceView {
 }
 
 /// A destination for alerts, with the state of its deliveries.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReceiverView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -52,8 +48,7 @@ pub struct ReceiverView {
 }
 
 /// Response to `POST /receivers/{receiver}/test`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReceiverTestResult {
     /// Why the test alert was not delivered; `null` if it was.
     pub error: Option<String>,

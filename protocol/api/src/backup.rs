@@ -12,9 +12,8 @@ use crate::operation::OperationView;
 use crate::resource::ResourceMeta;
 
 /// Request body of `POST /vms/{vm}/backups`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateBackup {
     /// The default repository if omitted.
     pub repository: Option<Name>,
@@ -25,8 +24,7 @@ pub struct CreateBackup {
 }
 
 /// A backup of a VM in one repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackupView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -59,8 +57,7 @@ pub struct BackupView {
 }
 
 /// Response to a request that creates or deletes a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackupAccepted {
     pub operation: OperationView,
     /// `null` once the backup is deleted.
@@ -68,8 +65,7 @@ pub struct BackupAccepted {
 }
 
 /// The backup coverage of one VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CoverageView {
     /// Id of the VM.
     pub id: VmId,
@@ -79,7 +75,7 @@ pub struct CoverageView {
     /// Time of the latest complete backup.
     pub latest_at: Option<UtcTime>,
     /// The VM's recovery point objective.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub rpo: Option<RecoveryPointObjective>,
     /// Whether an active schedule backs the VM up.
     pub scheduled: bool,
@@ -88,9 +84,8 @@ pub struct CoverageView {
 }
 
 /// A request to restore a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RestoreBackup {
     pub to: RestoreDestination,
     #[serde(default)]
@@ -98,9 +93,8 @@ pub struct RestoreBackup {
 }
 
 /// The VM that receives a backup's data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RestoreDestination {
     /// Replaces disks of the VM that was backed up. The VM must be stopped, and keeps its spec.
     InPlace {

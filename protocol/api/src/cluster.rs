@@ -14,8 +14,7 @@ use crate::operation::OperationRef;
 use crate::resource::ResourceMeta;
 
 /// Response to `GET /cluster`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterView {
     pub id: ClusterId,
     pub name: Name,
@@ -40,8 +39,7 @@ pub struct ClusterView {
 }
 
 /// A background task of the leader, such as `schedules` or `alerts`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LeaderTaskView {
     pub name: String,
     /// Time since its last pass ended; `null` before the first. Some tasks run only after a change.
@@ -55,8 +53,7 @@ pub struct LeaderTaskView {
 /// The protocol version that the cluster uses, and the newest one that the responding member
 /// supports. The two can differ during a rolling upgrade. An API request is rejected if it needs a
 /// newer version than the cluster uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProtocolVersions {
     /// Protocol version that all members support.
     pub cluster: u16,
@@ -65,16 +62,14 @@ pub struct ProtocolVersions {
 }
 
 /// Response to `GET /health` and `GET /health/ready`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HealthStatus {
     /// Always `ok`; an unhealthy member responds with an error.
     pub status: String,
 }
 
 /// A running or past drill. Its name is its id.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DrillView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -101,8 +96,7 @@ impl DrillView {
 }
 
 /// Response to `GET /upgrade`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UpgradeView {
     /// The current or latest upgrade; `null` if there has been none.
     pub upgrade: Option<Upgrade>,

@@ -7,9 +7,8 @@ use crate::host::HostView;
 use crate::operation::OperationView;
 
 /// Request body of `POST /hosts/{host}/drain`. An empty body selects the defaults.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainHost {
     /// Human-readable reason for the drain: 1 to 1,024 bytes without control characters.
     #[serde(default)]
@@ -21,16 +20,14 @@ pub struct DrainHost {
 }
 
 /// Response when a drain has started.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DrainAccepted {
     pub operation: OperationView,
     pub host: HostView,
 }
 
 /// Result of a drain dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DrainPlan {
     /// All VMs with data on the host, in migration order.
     pub vms: Vec<PlannedVm>,
@@ -39,8 +36,7 @@ pub struct DrainPlan {
 }
 
 /// The planned drain action for one VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlannedVm {
     pub vm: VmRef,
     pub action: DrainAction,
@@ -51,9 +47,8 @@ pub struct PlannedVm {
 }
 
 /// How a drain handles a VM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DrainAction {
     /// The VM is live-migrated.
     Live,

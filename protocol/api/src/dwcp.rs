@@ -6,8 +6,7 @@ use novacron_protocol::MemberId;
 use serde::{Deserialize, Serialize};
 
 /// Response to `GET /dwcp/status`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DwcpStatus {
     /// The responding member, whose sessions are listed.
     pub member: MemberId,
@@ -15,14 +14,13 @@ pub struct DwcpStatus {
 }
 
 /// Statistics of one transport session.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DwcpSession {
     /// Kind of the peer: `member` or `host`.
     pub peer_kind: String,
     pub peer_id: String,
     pub peer_name: Option<String>,
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub remote_address: SocketAddr,
     /// Transport of the outgoing packets: `udp`, or `tcp` where UDP is blocked.
     pub transport: String,
@@ -64,8 +62,7 @@ pub struct DwcpSession {
 }
 
 /// Predicted bandwidth of a network path.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DwcpPrediction {
     pub ahead_s: u64,
     pub bandwidth_bps: u64,
@@ -77,8 +74,7 @@ pub struct DwcpPrediction {
 }
 
 /// Send statistics of one traffic class of a session.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DwcpClass {
     pub class: String,
     pub sent_bytes: u64,

@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// A page of events, oldest first. Events of one log entry are never split, so a page can exceed
 /// the requested limit.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct EventPage {
     pub items: Vec<EventView>,
     /// Value of the `after` parameter for the next page.
@@ -20,8 +19,7 @@ pub struct EventPage {
     pub more: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct EventView {
     /// Index of the Raft log entry that caused the event.
     pub index: LogIndex,
@@ -41,8 +39,7 @@ pub struct EventView {
 }
 
 /// The object that an event refers to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ObjectView {
     /// Object kind: `cluster`, `member`, `host`, `vm`, `image`, `token`, `user` or `operation`.
     pub kind: String,

@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// An instance group and a summary of its instances.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct InstanceGroupView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -28,16 +27,14 @@ pub struct InstanceGroupView {
 }
 
 /// Response to `GET /instance-groups/{name}/instances`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct InstanceList {
     /// The instances, oldest first.
     pub items: Vec<InstanceView>,
 }
 
 /// A VM of an instance group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct InstanceView {
     pub id: VmId,
     pub name: Name,

@@ -4,8 +4,7 @@ use novacron_protocol::UtcTime;
 use serde::{Deserialize, Serialize};
 
 /// Response to `GET /ha`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HaView {
     /// Whether VMs with an `ha` policy are started elsewhere when their host is lost.
     pub armed: bool,
@@ -15,9 +14,8 @@ pub struct HaView {
 }
 
 /// Request body of `POST /ha/disarm`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DisarmHa {
     /// Human-readable reason for turning off automatic VM failover: 1 to 1,024 bytes without
     /// control characters.

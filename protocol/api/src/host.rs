@@ -12,31 +12,28 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// Host settings that operators can change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostSpec {
     /// Why the host is cordoned; `null` if it accepts new VMs.
     pub cordon: Option<String>,
     /// Taints that a VM must tolerate to be placed on the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 16))]
+    #[schema(max_items = 16)]
     pub taints: Vec<Taint>,
 }
 
 /// Request body of `POST /hosts/{host}/cordon`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CordonHost {
     /// Human-readable reason for the cordon: 1 to 1,024 bytes without control characters.
     pub reason: String,
 }
 
 /// Request body of `POST /hosts/{host}/confirm-down`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ConfirmDown {
     /// The VMs to recreate from their images on other hosts. Their old disks are deleted if the
     /// failed host reconnects.
@@ -45,9 +42,8 @@ pub struct ConfirmDown {
 }
 
 /// Selects the VMs to restart after their host has failed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum LostVms {
     /// Restarts only the VMs that are configured for high availability.
     #[default]
@@ -56,8 +52,7 @@ pub enum LostVms {
 }
 
 /// A libvirt domain that this cluster does not manage.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DomainView {
     /// UUID of the domain.
     pub id: VmId,
@@ -74,9 +69,8 @@ pub struct DomainView {
 }
 
 /// Request body of `POST /hosts/{host}/domains/{domain}/adopt`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AdoptDomain {
     /// Name of the new VM. Defaults to the domain name.
     #[serde(default)]
@@ -87,8 +81,7 @@ pub struct AdoptDomain {
 }
 
 /// A storage pool: a directory for VM disks on a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PoolView {
     pub name: Name,
     /// Allocatable size of the pool's file system, which other pools may share.
@@ -97,8 +90,7 @@ pub struct PoolView {
 }
 
 /// A hypervisor host. Its labels come from the agent's configuration.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostView {
     #[serde(flatten)]
     pub meta: ResourceMeta<HostId>,

@@ -14,17 +14,15 @@ use crate::resource::{ResourceManifest, ResourceMeta};
 pub type CreateImage = ResourceManifest<ImageSpec>;
 
 /// Content of an image. Immutable.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageSpec {
     /// Digest of the manifest blob, which must already be uploaded.
     pub manifest: Digest,
 }
 
 /// An image and its replication status.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ImageId>,
@@ -42,8 +40,7 @@ pub struct ImageView {
 
 /// Response to `POST /images`. The image is usable at once; the operation finishes when a quorum of
 /// members stores it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageAccepted {
     pub operation: OperationView,
     /// The imported image; `null` if it has already been deleted.
@@ -51,8 +48,7 @@ pub struct ImageAccepted {
 }
 
 /// Request body of `POST /image-imports/pull`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PullImage {
     /// Name of the new image.
@@ -64,23 +60,20 @@ pub struct PullImage {
 }
 
 /// Response to `GET /image-imports/catalogue`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageCatalogue {
     pub items: Vec<CatalogueImage>,
 }
 
 /// A cloud image that can be pulled by name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CatalogueImage {
     pub name: String,
     pub url: String,
 }
 
 /// Request body of `POST /images/{image}/replicate`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicateImage {
     /// The peer that receives the image.
@@ -90,8 +83,7 @@ pub struct ReplicateImage {
 }
 
 /// Response to `POST /images/{image}/replicate`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageReplicated {
     /// The image's name in the peer. A copy that existed before keeps its name.
     pub name: Name,

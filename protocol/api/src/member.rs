@@ -6,16 +6,14 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// Reference to a member by id and name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MemberRef {
     pub id: MemberId,
     pub name: Name,
 }
 
 /// A control-plane member and its Raft role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MemberView {
     #[serde(flatten)]
     pub meta: ResourceMeta<MemberId>,
@@ -23,10 +21,10 @@ pub struct MemberView {
     /// Whether the responding member considers this member the leader.
     pub leader: bool,
     /// QUIC address, for members and agents.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub cluster_address: DialAddress,
     /// HTTPS address, for clients.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub api_address: DialAddress,
     /// When the member became unreachable from the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,9 +36,8 @@ pub struct MemberView {
 }
 
 /// Request body of `POST /cluster/leadership`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TransferLeadership {
     /// The new leader. Defaults to the voter with the most up-to-date log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,8 +45,7 @@ pub struct TransferLeadership {
 }
 
 /// Response to `POST /cluster/leadership`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LeadershipTransferred {
     pub from: MemberRef,
     pub to: MemberRef,
@@ -58,9 +54,8 @@ pub struct LeadershipTransferred {
 }
 
 /// Settings for the automatic removal of dead members (`GET` and `PUT /cluster/autopilot`).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AutopilotSettings {
     /// Time after which an unreachable member is removed, from 1 minute to 1 year. A member is
     /// removed only if at least three voters remain. `null` disables automatic removal.
@@ -76,8 +71,7 @@ pub const DEAD_AFTER_MAX: Millis = Millis(366 * 24 * 3_600 * 1_000);
 /// through them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(utoipa::ToSchema, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum MemberRole {
     /// Admitted to the cluster, but not yet in the Raft group.

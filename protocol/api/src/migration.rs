@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 
 /// Request body of `POST /vms/{vm}/migrate`. With an empty body the scheduler chooses the
 /// destination.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MigrateVm {
     /// Id or name of the destination host.
     #[serde(default)]
@@ -28,8 +27,7 @@ pub struct MigrateVm {
 }
 
 /// Response to `POST /vms/{vm}/migrate?dry_run=true`: an estimate of the migration.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MigrationPlan {
     pub from: HostRef,
     pub to: HostRef,
@@ -44,8 +42,7 @@ pub struct MigrationPlan {
 }
 
 /// Status of a migration in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MigrationView {
     pub from: HostRef,
     pub to: HostRef,
@@ -57,9 +54,8 @@ pub struct MigrationView {
 }
 
 /// Phases of a migration, in order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum MigrationPhase {
@@ -76,9 +72,8 @@ pub enum MigrationPhase {
 }
 
 /// Request body of `POST /vms/{vm}/migration/resolve`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResolveMigration {
     pub owner: MigrationOwner,
 }

@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// A security group and the VMs to which it applies.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SecurityGroupView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -23,8 +22,7 @@ pub struct SecurityGroupView {
 }
 
 /// A managed network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -33,8 +31,7 @@ pub struct NetworkView {
 }
 
 /// A network as the users of a project see it, without details of hosts or other projects.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProjectNetwork {
     pub name: Name,
     pub subnets: Vec<Cidr>,
@@ -43,8 +40,7 @@ pub struct ProjectNetwork {
 }
 
 /// A VM with its NICs on one network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmPorts {
     pub project: Name,
     pub vm: Name,

@@ -10,8 +10,7 @@ use crate::resource::ResourceMeta;
 pub const WAIT_MS_MAX: u64 = 30_000;
 
 /// A long-running request and its status.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OperationView {
     #[serde(flatten)]
     pub meta: ResourceMeta<OperationId>,
@@ -43,8 +42,7 @@ pub struct OperationView {
 }
 
 /// The effect of cancelling an operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CancelView {
     /// One or two sentences for a user who is about to cancel.
     pub effect: String,
@@ -53,16 +51,14 @@ pub struct CancelView {
 }
 
 /// Reference to an operation by id and kind.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OperationRef {
     pub id: OperationId,
     pub kind: String,
 }
 
 /// The object that an operation acts on.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SubjectView {
     /// Object kind: `vm`, `image`, `host`, `volume`, `backup`, `repository`, `recovery-plan`,
     /// `drill` or `cluster`.
@@ -75,8 +71,7 @@ pub struct SubjectView {
 /// Status of an operation, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(utoipa::ToSchema, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum OperationStatus {
     Running,

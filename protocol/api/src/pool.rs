@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// A storage pool, without its key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StoragePoolView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -37,8 +36,7 @@ pub struct StoragePoolView {
 }
 
 /// Why one host cannot use a pool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PoolProblem {
     pub host: HostRef,
     pub health: PoolHealth,

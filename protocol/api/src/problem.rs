@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 pub const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 
 /// Body of an error response.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Problem {
     /// Problem type URI: `urn:novacron:problem:<code>`.
     #[serde(rename = "type")]
@@ -42,8 +41,7 @@ pub struct Problem {
 }
 
 /// A validation error of one request field.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FieldError {
     /// The invalid part of the request: a body field as a JSON pointer (RFC 6901), a query
     /// parameter such as `?limit`, or a header such as `If-Match`.

@@ -8,8 +8,7 @@ use crate::operation::{OperationRef, OperationView};
 use crate::resource::ResourceMeta;
 
 /// A backup repository, without its secrets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RepositoryView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -29,8 +28,7 @@ pub struct RepositoryView {
 }
 
 /// The latest result of one kind of maintenance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MaintenanceView {
     /// The kind of task, such as `prune`.
     pub task: String,
@@ -41,15 +39,13 @@ pub struct MaintenanceView {
 }
 
 /// Response to a request for maintenance.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MaintenanceAccepted {
     pub operation: OperationView,
 }
 
 /// The exported key of a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RepositoryKeyView {
     /// 64 hexadecimal digits.
     pub key: String,

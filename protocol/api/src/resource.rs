@@ -8,8 +8,7 @@ use novacron_protocol::{Labels, LogIndex, Name, UtcTime};
 use serde::{Deserialize, Serialize};
 
 /// Metadata of an object in the replicated state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResourceMeta<Id> {
     pub id: Id,
     /// The object's project. Cluster objects, such as hosts, have `default`.
@@ -26,9 +25,8 @@ pub struct ResourceMeta<Id> {
 }
 
 /// Request body that creates or replaces an object.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResourceManifest<S> {
     /// Name of the object. An update cannot change it.
     pub name: Name,
@@ -45,8 +43,7 @@ impl<S> ResourceManifest<S> {
 }
 
 /// A resource kind, as listed by `GET /kinds`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KindInfo {
     /// Singular name, such as `vm`.
     pub name: String,
@@ -60,8 +57,8 @@ pub struct KindInfo {
 /// A generic API action, such as list or create, that a resource kind may support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ResourceVerb {
     List,
     Get,
@@ -71,8 +68,7 @@ pub enum ResourceVerb {
 }
 
 /// Response to the dry run of an update: the fields that would change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UpdatePlan {
     pub changes: Vec<SpecChange>,
     /// Likely mistakes and side effects of the request, which do not prevent it.
@@ -81,8 +77,7 @@ pub struct UpdatePlan {
 }
 
 /// A changed field of a spec.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SpecChange {
     /// Path of the field in the spec, such as `networks/0/vlan`.
     pub field: String,
@@ -94,8 +89,7 @@ pub struct SpecChange {
 }
 
 /// Response to `GET /{kind}/{object}/used-by`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UsedBy {
     /// Up to 1,000 of the objects that refer to it, and that the caller may read.
     pub items: Vec<ReferringObject>,
@@ -104,8 +98,7 @@ pub struct UsedBy {
 }
 
 /// An object that refers to another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReferringObject {
     /// Singular name of its kind, such as `vm`.
     pub kind: String,

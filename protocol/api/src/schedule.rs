@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// A schedule and a summary of its runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ScheduleView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -31,8 +30,7 @@ pub struct ScheduleView {
 }
 
 /// A run, or a series of runs with the same result, such as those missed in an outage.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RunView {
     /// The scheduled time of the run, or of the last in the series.
     pub due_at: UtcTime,
@@ -51,15 +49,13 @@ pub struct RunView {
 }
 
 /// The retained runs of a schedule, newest first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RunList {
     pub items: Vec<RunView>,
 }
 
 /// The meaning of a cron expression.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NextRuns {
     /// The expression in English.
     pub description: String,

@@ -7,10 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::vm::VmView;
 
 /// The property by which VMs are ordered. Ties are ordered by name.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, strum::Display, strum::VariantArray,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VmSort {
     #[default]
@@ -23,8 +22,7 @@ pub enum VmSort {
 }
 
 /// Response to `GET /vm-search`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmSearchResult {
     /// The matching VMs from `offset` on.
     pub items: Vec<VmView>,
@@ -39,8 +37,7 @@ pub struct VmSearchResult {
 }
 
 /// The VMs that have the same value of a label.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmGroup {
     /// The label's value; `null` for the VMs without the label, which come last.
     pub value: Option<String>,

@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// Request body of `POST /tokens`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateToken {
     pub role: JoinRole,
     /// Lifetime of the token in milliseconds, 1 s to 30 days.
@@ -44,8 +43,7 @@ const fn default_uses() -> u32 {
 }
 
 /// Response to `POST /tokens`, the only response that contains the token's secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TokenCreated {
     pub token: TokenView,
     /// The token string to pass to the `join` command.
@@ -53,8 +51,7 @@ pub struct TokenCreated {
 }
 
 /// A join token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TokenView {
     #[serde(flatten)]
     pub meta: ResourceMeta<TokenId>,

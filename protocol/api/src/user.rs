@@ -6,9 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// Request body of `POST /users`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateUser {
     pub name: Name,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
@@ -16,7 +15,7 @@ pub struct CreateUser {
     pub spec: UserSpec,
     /// Password of a local user. Without one, the user gets an API token named `initial`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(min_length = 12, max_length = 256))]
+    #[schema(min_length = 12, max_length = 256)]
     pub password: Option<String>,
 }
 
@@ -28,9 +27,8 @@ impl CreateUser {
 }
 
 /// Settings of an API user.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserSpec {
     /// Built-in role that applies to the whole cluster. Bindings grant further permissions.
     #[serde(default)]
@@ -49,8 +47,8 @@ pub struct UserSpec {
 /// How a user authenticates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum UserKind {
     /// A person with a password, API tokens or both.
     #[default]
@@ -64,8 +62,7 @@ pub enum UserKind {
 /// Built-in roles. Each role includes the permissions of the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(utoipa::ToSchema, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum UserRole {
     /// May read everything except secrets.
@@ -77,8 +74,7 @@ pub enum UserRole {
 }
 
 /// Response to `POST /users`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserCreated {
     #[serde(flatten)]
     pub user: UserView,
@@ -88,8 +84,7 @@ pub struct UserCreated {
 }
 
 /// An API user, without credentials.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserView {
     #[serde(flatten)]
     pub meta: ResourceMeta<UserId>,

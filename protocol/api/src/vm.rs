@@ -15,9 +15,8 @@ use crate::operation::{OperationRef, OperationView};
 use crate::resource::ResourceMeta;
 
 /// Request body of `POST /vms`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateVm {
     pub name: Name,
     /// Labels to add to `spec.labels`.
@@ -30,9 +29,8 @@ pub struct CreateVm {
 }
 
 /// Request body of `POST /vms/{vm}/clone`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CloneVm {
     pub name: Name,
     /// Whether to start the clone once its disks are copied.
@@ -45,9 +43,8 @@ pub struct CloneVm {
 }
 
 /// Whether a new VM is started.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum StartChoice {
     #[default]
     Start,
@@ -55,25 +52,22 @@ pub enum StartChoice {
 }
 
 /// Request body of `POST /vms/{vm}/rename`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RenameVm {
     /// The new name.
     pub name: Name,
 }
 
 /// Request body of `POST /vms/{vm}/snapshots`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TakeSnapshot {
     pub name: Name,
 }
 
 /// A snapshot of a VM's disks and, if the VM was running, its memory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SnapshotView {
     /// Snapshot name in libvirt; arbitrary text, because snapshots can be created outside NovaCron.
     pub name: String,
@@ -83,8 +77,7 @@ pub struct SnapshotView {
 }
 
 /// A VM with its spec, placement and last observed state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmView {
     #[serde(flatten)]
     pub meta: ResourceMeta<VmId>,
@@ -142,7 +135,7 @@ pub struct VmView {
     pub replica: Option<ReplicaView>,
     /// The assigned IP addresses, then the others last seen in the guest, which it controls.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// The NICs on managed networks, with their assigned addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -150,8 +143,7 @@ pub struct VmView {
 }
 
 /// A replica of a VM's disks on another host, used for failover.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReplicaView {
     /// The host that stores the replica of the VM's disks; `null` while no host can store it.
     pub host: Option<HostRef>,
@@ -164,9 +156,8 @@ pub struct ReplicaView {
 }
 
 /// The last reported state of a VM. A VM on an unreachable host is unknown, never assumed stopped.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ObservedView {
     /// The VM is not placed, or its host has not reported it yet.
     Absent,
@@ -183,8 +174,7 @@ pub enum ObservedView {
 }
 
 /// Response (202) to an asynchronous VM request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmAccepted {
     pub operation: OperationView,
     /// The VM that the request acts on; `null` if it has already been deleted.
@@ -195,8 +185,7 @@ pub struct VmAccepted {
 }
 
 /// Response to `POST /vms?dry_run=true`: the placement that the VM would get.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmDryRun {
     /// The chosen host; `null` if the VM would stay pending.
     pub host: Option<HostRef>,
@@ -209,8 +198,7 @@ pub struct VmDryRun {
 }
 
 /// Explanation of a placement decision, with an evaluation of each host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlacementExplanation {
     /// The VM's host; `null` while the VM is pending.
     pub placed_on: Option<HostRef>,
@@ -225,8 +213,7 @@ pub struct PlacementExplanation {
 }
 
 /// The scheduler's evaluation of one host for a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostEvaluation {
     pub host: HostRef,
     /// Placement score from 0 to 1000; `null` if the host cannot run the VM or the caller may not
@@ -243,8 +230,7 @@ pub struct HostEvaluation {
 }
 
 /// One weighted component of a placement score.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ScorePart {
     pub name: String,
     /// Score of this component, from 0 to 1000.

@@ -7,8 +7,7 @@ use crate::operation::OperationRef;
 use crate::resource::ResourceManifest;
 
 /// A detached disk on a host or in a shared pool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeView {
     pub id: VolumeId,
     /// Name of the volume, not necessarily unique. A volume that was detached from a VM is named
@@ -32,9 +31,8 @@ pub struct VolumeView {
 pub type CreateVolume = ResourceManifest<VolumeSpec>;
 
 /// Size and location of a volume. Only the size can change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeSpec {
     /// Virtual size of the disk.
     pub size: ByteCount,
@@ -47,18 +45,16 @@ pub struct VolumeSpec {
 }
 
 /// Request body of `POST /volumes/{volume}/resize`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResizeVolume {
     /// New size. Volumes cannot shrink.
     pub size: ByteCount,
 }
 
 /// Request body of `POST /volumes/{volume}/move`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MoveVolume {
     /// The destination pool; `null` for the host's default disk location.
     pub pool: Option<Name>,

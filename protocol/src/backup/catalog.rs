@@ -98,8 +98,7 @@ fn require(is_valid: bool, field: &str) -> Result<(), BackupMetadataError> {
 }
 
 /// A disk in a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackupDisk {
     /// `root`, or the name of a data disk.
     pub name: Name,
@@ -110,8 +109,8 @@ pub struct BackupDisk {
 /// The state of the guest's file systems in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum BackupConsistency {
     /// The VM was stopped.
     Stopped,
@@ -122,14 +121,13 @@ pub enum BackupConsistency {
 }
 
 /// The cost of making a backup.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackupStatistics {
     /// Bytes read from the VM's disks.
     pub read: ByteCount,
     /// Bytes added to the repository, after deduplication and compression.
     pub stored: ByteCount,
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    #[schema(value_type = u64)]
     pub duration_ms: Millis,
     /// Why at least one disk was read completely; `null` if only changes were read.
     pub full_read: Option<String>,
@@ -211,8 +209,8 @@ impl BackupReport {
 /// The state of a backup in the catalog.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum BackupState {
     #[default]
     Running,
@@ -224,22 +222,10 @@ pub enum BackupState {
 }
 
 /// How well backups protect a VM. The first variant that applies is reported.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    strum::Display,
-    strum::VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum CoverageStatus {
     /// The latest backup, or the VM if it has none, is older than the recovery point objective.
     Overdue,

@@ -55,8 +55,7 @@ pub enum FileReply {
 }
 
 /// One page of a directory in a backup, sorted by name.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FileListing {
     pub items: Vec<FileEntry>,
     /// Number of entries on all pages.
@@ -64,8 +63,7 @@ pub struct FileListing {
 }
 
 /// A disk, volume, directory or file in a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FileEntry {
     /// Bytes that are not UTF-8 appear as U+FFFD.
     pub name: String,
@@ -78,11 +76,9 @@ pub struct FileEntry {
 }
 
 /// The type of an entry in a backup. Disks, volumes and directories can be listed.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, strum::Display,
-)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[derive(strum::Display, utoipa::ToSchema)]
 #[strum(serialize_all = "snake_case")]
 pub enum FileKind {
     Disk,

@@ -8,9 +8,8 @@ use crate::identity::secret::Sealed;
 use crate::{Name, ObjectId};
 
 /// Where a repository is stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RepositoryLocation {
     Directory {
         /// An absolute path that leads to the same directory on every machine that uses it.
@@ -20,7 +19,7 @@ pub enum RepositoryLocation {
         /// `https://HOST[:PORT]/BUCKET[/PREFIX]`, or the same with `http`.
         url: String,
         /// The default is `us-east-1`.
-        #[cfg_attr(feature = "openapi", schema(value_type = Option<Name>))]
+        #[schema(value_type = Option<Name>)]
         region: Option<String>,
         /// PEM certificates to trust instead of the system's CAs.
         ca: Option<String>,
@@ -53,9 +52,8 @@ impl fmt::Display for RepositoryLocation {
 }
 
 /// How many backups of each VM pruning keeps. If all counts are 0, it keeps every backup.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetentionPolicy {
     /// Number of newest backups.
     pub last: u32,
@@ -67,9 +65,8 @@ pub struct RetentionPolicy {
 }
 
 /// A repository's spec, as API clients send and read it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RepositorySettings {
     pub location: RepositoryLocation,
     /// Whether backups that name no repository go here. Setting it clears it on all others.
@@ -110,12 +107,11 @@ impl RepositorySettings {
 }
 
 /// A repository's encryption key and S3 credentials. `Debug` does not show them.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RepositorySecrets {
     /// 64 hexadecimal digits. Give it to add an existing repository; omit it to create a new one.
-    #[cfg_attr(feature = "openapi", schema(pattern = "^[0-9a-f]{64}$"))]
+    #[schema(pattern = "^[0-9a-f]{64}$")]
     pub key: Option<String>,
     pub access_key_id: Option<String>,
     pub secret_access_key: Option<String>,
@@ -154,10 +150,9 @@ impl RepositoryAccess {
 crate::impl_tagged!(RepositoryAccess);
 
 /// Work on a whole repository. `Display` gives its kind.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::Display, utoipa::ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum MaintenanceTask {
     /// Tests that the repository is writable, and that all hosts see the same directory.
     Check,

@@ -48,9 +48,8 @@ pub struct ObservedRestore {
 }
 
 /// The condition under which a backup passes its boot test.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BootTest {
     /// Text that the guest must print on its serial console. By default, the test waits for a login
     /// prompt or a response from the guest agent.
@@ -67,8 +66,7 @@ impl Default for BootTest {
 }
 
 /// The result of a backup's latest boot test.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BootTestResult {
     pub at: UtcTime,
     /// `null` if the test passed.
@@ -76,9 +74,8 @@ pub struct BootTestResult {
 }
 
 /// When a restored VM starts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RestoreStart {
     #[default]
     LeaveStopped,
@@ -89,8 +86,7 @@ pub enum RestoreStart {
 }
 
 /// A restore whose data has not fully arrived.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RestoreView {
     /// Name of the backup, unless it has left the catalog.
     pub backup: Option<Name>,

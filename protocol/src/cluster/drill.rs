@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::{Bounded as _, Millis, Name};
 
 /// The failure that a drill causes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DrillFault {
     /// The leader drops all packets of members and agents, and refuses API requests.
     StopLeader {},
@@ -52,18 +51,16 @@ impl fmt::Display for DrillFault {
 }
 
 /// Numbers of hosts and VMs that a fault affects. A host counts with all its VMs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BlastRadius {
     pub hosts: u32,
     pub vms: u32,
 }
 
 /// Request body of `POST /drills`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StartDrill {
     /// The name in the drill file.
     pub experiment: Name,
@@ -97,8 +94,8 @@ impl StartDrill {
 /// How a drill ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DrillOutcome {
     /// The hypothesis held.
     Passed,
@@ -109,9 +106,8 @@ pub enum DrillOutcome {
 }
 
 /// Request body of `POST /drills/{drill}/finish`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrillResult {
     pub outcome: DrillOutcome,
     /// The cause of the outcome: 1 to 1,024 bytes without control characters.

@@ -9,9 +9,8 @@ use crate::{HostId, ImageId, Labels, MemberId, Name, ObjectId, UtcTime};
 pub const PACKAGE_IMAGE_PREFIX: &str = "upgrade-package-";
 
 /// Request to upgrade nodes or to reboot hosts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradeRequest {
     /// The packages of one version. Members or hosts without a package are left out.
     pub packages: Vec<UpgradePackage>,
@@ -50,9 +49,8 @@ impl Default for UpgradeRequest {
 }
 
 /// A signed package.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradePackage {
     /// The image whose only file is the package. A plan does not need it.
     #[serde(default)]
@@ -62,8 +60,7 @@ pub struct UpgradePackage {
 }
 
 /// An upgrade or a rolling reboot, with its progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Upgrade {
     pub id: ObjectId,
     pub request: UpgradeRequest,
@@ -88,22 +85,10 @@ pub struct Upgrade {
 }
 
 /// The phases of an upgrade. `preparing` to `confirming` repeat for each wave.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    strum::Display,
-    strum::VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum UpgradePhase {
     /// All nodes download and verify their package.
     Staging,
@@ -128,8 +113,7 @@ pub enum UpgradePhase {
 }
 
 /// A member or a host in an upgrade.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UpgradeNode {
     pub id: UpgradeNodeId,
     pub name: Name,
@@ -148,29 +132,17 @@ pub struct UpgradeNode {
 /// Identifies a member or a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub enum UpgradeNodeId {
     Member(MemberId),
     Host(HostId),
 }
 
 /// The result of an upgrade for one node.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    strum::Display,
-    strum::VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum UpgradeNodeState {
     Pending,
     /// The node was told to install its package or to reboot.
@@ -185,8 +157,7 @@ pub enum UpgradeNodeState {
 }
 
 /// The error rate and latency of a group of nodes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HealthSample {
     /// Number of health checks and API requests.
     pub requests: u64,

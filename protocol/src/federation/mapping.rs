@@ -14,18 +14,17 @@ use crate::{Bounded as _, LocalName, Name};
 const DEFAULT_NETWORK: &str = "default";
 
 /// Replacements for the networks and pools in a VM's spec. Names without an entry stay the same.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmMappings {
     /// Maps a managed network, bridge or libvirt network to one of the same kind. `default` also
     /// stands for a NIC that names none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    #[schema(value_type = BTreeMap<String, String>)]
     pub networks: BTreeMap<LocalName, LocalName>,
     /// Maps storage pools. `-` stands for a host's default disk location.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    #[schema(value_type = BTreeMap<String, String>)]
     pub pools: BTreeMap<MappedPool, MappedPool>,
 }
 

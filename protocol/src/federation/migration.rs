@@ -103,8 +103,7 @@ pub struct DesiredMove {
 }
 
 /// Status of a VM's migration to or from another cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterMigrationView {
     /// The other cluster.
     pub cluster: Name,
@@ -117,8 +116,7 @@ pub struct ClusterMigrationView {
 /// two in the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display, strum::VariantArray)]
+#[derive(utoipa::ToSchema, strum::Display, strum::VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ClusterMigrationPhase {
     /// The destination is getting the VM's images and reserving a host.
@@ -145,9 +143,8 @@ impl ClusterMigrationPhase {
 }
 
 /// The cluster that an operator declares to be the owner of a migrating VM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum MigrationOwner {
     /// This cluster keeps the VM. The other cluster must not be running it.
     Here,

@@ -42,12 +42,11 @@ pub struct PeeringRequest {
 }
 
 /// What a peer may do in this cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PeerGrant {
     /// The projects in which the peer may act. With none, it may do nothing.
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
+    #[schema(max_items = 256)]
     pub projects: BTreeSet<Name>,
     /// The role that the peer and its users cannot exceed in those projects.
     #[serde(default = "default_role")]

@@ -3,21 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 /// The criterion that decides between the clusters that can take a VM.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    strum::Display,
-    strum::VariantArray,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ClusterPreference {
     /// The mean of the other three.
     #[default]

@@ -21,9 +21,8 @@ use crate::vm::{PlatformPin, VmSpec};
 use crate::{Bounded as _, ClusterId, HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
 
 /// The VMs that fail over together, and how they are adapted to the peer cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RecoveryPlanSpec {
     /// Name of the other cluster. It cannot be changed.
     pub peer: Name,
@@ -36,9 +35,8 @@ pub struct RecoveryPlanSpec {
 }
 
 /// A VM in a recovery plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RecoveryStep {
     pub name: Name,
     /// Seconds for which this VM runs before the next one starts, at most 600.
@@ -67,23 +65,10 @@ impl RecoveryPlanSpec {
 }
 
 /// What a recovery plan is doing.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    PartialOrd,
-    Ord,
-    Display,
-    VariantArray,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, PartialOrd, Ord)]
 #[serde(rename_all = "kebab-case")]
+#[derive(Display, VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RecoveryState {
     /// A replica is missing or was requested, or the plan has a problem.
     #[default]

@@ -46,8 +46,7 @@ pub struct ProjectSummary {
 }
 
 /// The main facts of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmOutline {
     pub id: VmId,
     pub project: Name,
@@ -61,8 +60,7 @@ pub struct VmOutline {
 }
 
 /// The main facts of a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostOutline {
     pub id: HostId,
     pub name: Name,

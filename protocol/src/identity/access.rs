@@ -9,9 +9,8 @@ use strum::VariantArray;
 use crate::Name;
 
 /// The action that a permission allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Verb {
@@ -30,9 +29,8 @@ impl Verb {
 }
 
 /// The objects or host power to which a permission applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum AccessKind {
@@ -145,18 +143,16 @@ impl AccessKind {
 }
 
 /// Allows each of `verbs` on each of the `kinds` to which it applies.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PermissionRule {
     pub verbs: Vec<Verb>,
     pub kinds: Vec<AccessKind>,
 }
 
 /// Restricts an API token to part of its user's permissions. The default has no restriction.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenScope {
     /// The only project in which the token works.
     pub project: Option<Name>,

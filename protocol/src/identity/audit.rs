@@ -35,11 +35,9 @@ pub fn bounded(text: String) -> String {
 }
 
 /// How an audited request ended.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, strum::Display,
-)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
 pub enum AuditResult {
     /// The request was accepted. An operation that it started can still fail.
@@ -55,8 +53,7 @@ impl AuditResult {
 }
 
 /// One record of the audit log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AuditRecord {
     /// Position in the log, counted from 1 without gaps.
@@ -67,7 +64,7 @@ pub struct AuditRecord {
     /// The actor's id, if it is a user. Unlike a name, an id is never reused.
     pub user: Option<UserId>,
     /// The client's IP address.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
     /// The id in the response's `X-Request-Id` header; all zeros if there was no single request.
     pub request: RequestId,
@@ -123,8 +120,7 @@ impl AuditRecord {
 }
 
 /// A position in the audit log's hash chain. Its hash covers all records up to `sequence`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChainLink {
     pub sequence: u64,
     pub hash: Digest,

@@ -10,23 +10,10 @@ use crate::Digest;
 pub const AUTHORITIES_MAX: usize = 6;
 
 /// The phase of a CA rotation, in chronological order.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Encode,
-    Decode,
-    Serialize,
-    Deserialize,
-    strum::Display,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(Deserialize, strum::Display, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum CaPhase {
     /// Nodes add the new CA to their trusted roots. The old CA still issues certificates.
     Trust,

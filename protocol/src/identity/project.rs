@@ -13,9 +13,8 @@ pub fn unless_default(project: &Name) -> Option<Name> {
 }
 
 /// The settings of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProjectSpec {
     /// Free-form note: at most 1,024 characters, without control characters.
     pub description: String,
@@ -26,9 +25,8 @@ pub struct ProjectSpec {
 }
 
 /// Upper limits on a project's usage. `null` means unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Quota {
     pub vms: Option<u32>,
     pub vcpus: Option<u32>,
@@ -37,8 +35,7 @@ pub struct Quota {
 }
 
 /// The resources that count towards a project's quota. Stopped and pending VMs count too.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct QuotaUsage {
     pub vms: u32,
     /// vCPUs of all VMs, including those that can be hot-plugged.

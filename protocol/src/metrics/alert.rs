@@ -11,9 +11,8 @@ use crate::{Name, Timestamp, UtcTime};
 pub const ALERT_TEXT_LEN_MAX: usize = 256;
 
 /// The condition under which a rule raises an alert for a series.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum AlertCondition {
     /// The value is greater than `above` or less than `below`. At least one must be set.
     Threshold {
@@ -31,10 +30,10 @@ pub enum AlertCondition {
     Deviation {
         query: SeriesQuery,
         /// Tolerated difference in standard deviations.
-        #[cfg_attr(feature = "openapi", schema(minimum = 0))]
+        #[schema(minimum = 0)]
         factor: f64,
         /// Difference that is always tolerated, in the unit of the value.
-        #[cfg_attr(feature = "openapi", schema(minimum = 0))]
+        #[schema(minimum = 0)]
         change_min: f64,
     },
     /// The ratio of two counters' rates exceeds `factor` times the error budget, both over the
@@ -43,9 +42,9 @@ pub enum AlertCondition {
         errors: SeriesQuery,
         total: SeriesQuery,
         /// Target ratio of successes, such as 0.999.
-        #[cfg_attr(feature = "openapi", schema(minimum = 0, maximum = 1))]
+        #[schema(minimum = 0, maximum = 1)]
         objective: f64,
-        #[cfg_attr(feature = "openapi", schema(minimum = 0))]
+        #[schema(minimum = 0)]
         factor: f64,
     },
     /// A host is disconnected or down. A site that lost all its hosts raises a single alert.
@@ -70,8 +69,7 @@ impl Eq for AlertCondition {}
 /// The urgency of an alert.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(utoipa::ToSchema, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum AlertSeverity {
     Info,
@@ -81,9 +79,8 @@ pub enum AlertSeverity {
 }
 
 /// The settings of an alert rule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AlertRuleSpec {
     pub condition: AlertCondition,
     /// Milliseconds for which the condition must hold before the alert fires.
@@ -99,8 +96,7 @@ pub struct AlertRuleSpec {
 }
 
 /// A problem that a rule has detected. `rule` and `labels` identify it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Alert {
     pub rule: Name,
     pub severity: AlertSeverity,
@@ -131,8 +127,7 @@ impl Alert {
 }
 
 /// A firing alert.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AlertView {
     #[serde(flatten)]
     pub alert: Alert,
@@ -141,17 +136,16 @@ pub struct AlertView {
 }
 
 /// A period in which matching alerts are not sent to receivers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SilenceSpec {
     /// An alert is silenced if it satisfies all matchers.
     pub matchers: Vec<LabelMatcher>,
     /// Start of the period, in RFC 3339 format and UTC.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub starts_at: UtcTime,
     /// End of the period, in RFC 3339 format and UTC.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub ends_at: UtcTime,
     /// Repeats the period at this interval in days, as a maintenance window.
     pub repeat_days: Option<u16>,
@@ -174,9 +168,8 @@ impl SilenceSpec {
 }
 
 /// The service to which a receiver's notifications are sent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ReceiverTarget {
     /// A Slack-compatible webhook. Exactly one of `url` and `url_secret` must be set.
     Webhook {
@@ -191,9 +184,8 @@ pub enum ReceiverTarget {
 }
 
 /// The settings of a destination for alerts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReceiverSpec {
     pub target: ReceiverTarget,
     /// Secret in the project `default` with the signing key, bearer token or SMTP password.

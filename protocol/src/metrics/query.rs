@@ -57,9 +57,8 @@ fn check_number(field: &str, number: Option<u64>, max: u64) -> Result<(), Invali
 }
 
 /// Selects series by one label. A missing label has the empty value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LabelMatcher {
     pub label: String,
     /// The label must have one of these values.
@@ -123,24 +122,10 @@ impl fmt::Display for LabelMatcher {
 }
 
 /// Reduces the samples of one series in one window to a value.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    Encode,
-    Decode,
-    Display,
-    EnumString,
-    VariantArray,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(rename_all = "kebab-case")]
+#[derive(Display, EnumString, VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum WindowFunction {
     #[default]
     Last,
@@ -157,23 +142,10 @@ pub enum WindowFunction {
 }
 
 /// Combines the values that several series have at one time.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    Encode,
-    Decode,
-    Display,
-    EnumString,
-    VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(EnumString, VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Aggregation {
     Sum,
     Mean,
@@ -186,7 +158,7 @@ pub enum Aggregation {
 /// Selects series of one metric, applies a function to each, then aggregates and ranks them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, Encode, Decode)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub struct SeriesQuery {
     pub metric: String,
     /// A series must satisfy all matchers.
@@ -199,7 +171,7 @@ pub struct SeriesQuery {
     pub window_ms: Option<u64>,
     /// From 0 to 100, for the `percentile` function and aggregation. Defaults to 95.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(minimum = 0, maximum = 100))]
+    #[schema(minimum = 0, maximum = 100)]
     pub percentile: Option<f64>,
     /// Defaults to `sum` with `group_by`, and to no aggregation without.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -274,8 +246,7 @@ impl QueryRange {
 }
 
 /// One series, or one group of aggregated series, in a query's result.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResultSeries {
     pub labels: BTreeMap<String, String>,
     /// One value for each of the result's `times_ms`; null where samples are missing.
@@ -283,8 +254,7 @@ pub struct ResultSeries {
 }
 
 /// Response to `GET /metrics/query`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct QueryResult {
     /// The time of each point, in milliseconds since the Unix epoch.
     pub times_ms: Vec<u64>,
@@ -299,8 +269,19 @@ pub struct QueryResult {
 }
 
 /// A metric that has stored samples.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
+    utoipa::ToSchema,
+)]
 pub struct MetricInfo {
     pub name: String,
     /// `counter` or `gauge`.

@@ -27,8 +27,7 @@ use super::MigrationProgress;
 use crate::{Bitrate, ByteCount, Millis};
 
 /// Estimate for a migration, assuming constant bandwidth and dirty rate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MigrationForecast {
     /// Time until the migration completes.
     pub left: Millis,

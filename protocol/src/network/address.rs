@@ -20,12 +20,8 @@ pub enum IpParseError {
 }
 
 /// An IPv4 or IPv6 prefix without host bits, such as `10.0.0.0/24` (RFC 4632).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(
-    feature = "openapi",
-    derive(utoipa::ToSchema),
-    schema(value_type = String, format = "cidr", example = "10.0.0.0/24")
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
+#[schema(value_type = String, format = "cidr", example = "10.0.0.0/24")]
 pub struct Cidr(IpNet);
 
 impl Cidr {

@@ -7,14 +7,10 @@ use crate::types::repr::serde_as_text;
 use crate::{Digest, VmId};
 
 /// A unicast MAC address such as `52:54:00:12:34:56`. The prefix `fe` is reserved by libvirt.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(
-    feature = "openapi",
-    derive(utoipa::ToSchema),
-    schema(value_type = String,
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
+#[schema(value_type = String,
         pattern = "^([0-9a-eA-E][02468aceACE]|[fF][02468acAC])(:[0-9a-fA-F]{2}){5}$",
-        example = "52:54:00:12:34:56")
-)]
+        example = "52:54:00:12:34:56")]
 pub struct MacAddress([u8; 6]);
 
 /// Error parsing a [`MacAddress`].

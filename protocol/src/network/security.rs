@@ -13,9 +13,8 @@ use crate::{Bounded as _, Labels, Name, ObjectId, VmId};
 
 /// The connections that a set of VMs may accept and open. Replies are always allowed, and a VM in
 /// several groups gets the rules of all of them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SecurityGroupSpec {
     /// Selects the project's VMs that have all of these labels. An empty selector matches all.
     pub selector: Labels,
@@ -55,9 +54,8 @@ impl SecurityGroupSpec {
 }
 
 /// The protocol that a security rule matches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum RuleProtocol {
@@ -72,9 +70,8 @@ pub enum RuleProtocol {
 /// Allows connections from or to a set of peers. Without `cidr` and `selector`, any peer matches.
 ///
 /// The CLI writes a rule as `PROTOCOL[:PORT[-PORT]][@CIDR|@LABELS]`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SecurityRule {
     pub protocol: RuleProtocol,
     /// The TCP or UDP destination port. Defaults to all ports.

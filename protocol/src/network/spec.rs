@@ -14,9 +14,8 @@ const SPECIAL_PREFIXES: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/8", "fe80::/10", "ff00::/8"];
 
 /// A network that agents set up on their hosts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkSpec {
     pub link: NetworkLink,
     /// At most one IPv4 and one IPv6 subnet. Without any, NovaCron assigns no addresses.
@@ -27,11 +26,11 @@ pub struct NetworkSpec {
     pub dhcp: bool,
     /// Upstream DNS servers. Defaults to the resolvers of each host.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub dns_servers: Vec<IpAddr>,
     /// DNS domain, in which a VM is `VM.PROJECT.DOMAIN`. Defaults to `novacron.internal`.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub domain: Option<GuestHostname>,
     /// MTU of the guests in bytes. Defaults to 1450 for VXLAN, and otherwise to 1500.
     #[serde(default)]
@@ -52,9 +51,8 @@ const fn enabled() -> bool {
 }
 
 /// How a network is connected on each host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display, utoipa::ToSchema)]
 #[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum NetworkLink {
     /// A bridge that exists on each host.
     #[strum(to_string = "bridge {bridge}")]
@@ -96,18 +94,17 @@ impl NetworkLink {
 }
 
 /// A prefix from which VMs get addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Subnet {
     pub cidr: Cidr,
     /// The guests' default router. With NAT, that is the host, by default at the first address.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
     /// Addresses and ranges, such as `10.0.0.2-10.0.0.49`, that no VM gets.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub excluded: Vec<AddressRange>,
     /// Addresses that are kept for particular VMs, which need not exist.
     #[serde(default)]
@@ -121,20 +118,18 @@ impl Subnet {
 }
 
 /// An address that only the VM with this name gets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AddressReservation {
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub address: IpAddr,
     pub project: Name,
     pub vm: Name,
 }
 
 /// Forwards a port of whichever host runs a VM to that VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PortForward {
     pub protocol: ForwardProtocol,
     pub host_port: u16,
@@ -147,8 +142,8 @@ pub struct PortForward {
 /// The transport protocol of a forwarded port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "lowercase")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ForwardProtocol {
     Tcp,
     Udp,

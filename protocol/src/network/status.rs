@@ -9,8 +9,7 @@ use super::mac::MacAddress;
 use crate::Name;
 
 /// The use of a network, and its state on the connected hosts that must set it up.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkStatus {
     /// The VXLAN network identifier, and the suffix of the network's interface names.
     pub number: u32,
@@ -27,8 +26,7 @@ pub struct NetworkStatus {
 }
 
 /// The use of a subnet's addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SubnetUsage {
     pub cidr: Cidr,
     pub assigned: u64,
@@ -37,22 +35,20 @@ pub struct SubnetUsage {
 }
 
 /// The reason why a host cannot set up a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkFailure {
     pub host: Name,
     pub error: String,
 }
 
 /// A NIC on a managed network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PortView {
     /// The NIC's `slot`.
     pub slot: u8,
     pub network: Name,
     pub mac: MacAddress,
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// The name that guests on the network resolve; `null` if hosts serve no DNS there.
     pub dns_name: Option<String>,

@@ -11,8 +11,8 @@ use crate::{Name, ObjectId, Timestamp, VmId};
 /// The progress or result of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RunState {
     /// The run waits for its jitter, a retry or the previous run.
     Pending,
@@ -100,8 +100,7 @@ pub struct DesiredSchedule {
 }
 
 /// Numbers of finished runs since a schedule was created.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RunTotals {
     pub succeeded: u64,
     pub failed: u64,

@@ -9,9 +9,8 @@ use crate::limits::TEXT_LEN_MAX;
 use crate::{Bounded as _, Labels, Millis, Name, SpecError};
 
 /// An action, its times and its policies.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScheduleSettings {
     /// Minute, hour, day of month, month and day of week as in `crontab(5)`, or `@daily` and so on.
     pub cron: String,
@@ -53,10 +52,9 @@ const fn one_minute_s() -> u32 {
 }
 
 /// The work of a schedule. An omitted `repository` is the default repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display, utoipa::ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ScheduleAction {
     /// Backs up each VM.
     Backup { repository: Option<Name> },
@@ -91,8 +89,8 @@ pub enum ScheduleAction {
 /// Policy for a run that is due before the previous one has finished.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OverlapPolicy {
     /// The new run is skipped.
     #[default]
@@ -104,10 +102,9 @@ pub enum OverlapPolicy {
 }
 
 /// Policy for runs that could not start within five minutes, as during an outage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum MissedRunPolicy {
     /// All are recorded as missed.
     Skip,

@@ -16,9 +16,8 @@ pub const OFFER_ENTRIES_MAX: usize = 256;
 pub const CREDENTIALS_BYTES_MAX: usize = 8 << 10;
 
 /// When a VM may be placed on a cloud host.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum CloudPolicy {
@@ -36,8 +35,7 @@ pub enum CloudPolicy {
 /// `clone`, `migration`, `backup` and `volumes` need disks that the agent can read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(utoipa::ToSchema, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Capability {
     /// Changing the CPUs and memory of a VM, which takes effect at its next start.
@@ -57,8 +55,7 @@ pub enum Capability {
 }
 
 /// A size of VM that a cloud sells.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct InstanceType {
     pub name: LocalName,
     pub cpus: VcpuCount,
@@ -68,8 +65,7 @@ pub struct InstanceType {
 }
 
 /// What a cloud host can run, as its agent declares.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CloudOffer {
     /// The driver, such as `ec2`.
     pub provider: Name,
@@ -81,7 +77,7 @@ pub struct CloudOffer {
     /// Hourly price of one GiB of disk.
     pub disk_gib_hour: Money,
     /// The cloud's image for each name of a NovaCron image.
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    #[schema(value_type = BTreeMap<String, String>)]
     pub images: BTreeMap<Name, LocalName>,
     /// Maximum total size of a VM's cloud-init settings.
     pub user_data_max: ByteCount,
@@ -116,9 +112,8 @@ impl CloudOffer {
 }
 
 /// Names a secret of a project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SecretRef {
     pub project: Name,
     pub name: Name,
@@ -146,8 +141,7 @@ pub struct DesiredCloud {
 }
 
 /// The price of a VM in one host group or on one cloud host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CostOption {
     /// Name of the host group or cloud host; `null` for the own hosts that are in no group.
     pub name: Option<Name>,

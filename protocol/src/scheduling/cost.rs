@@ -14,12 +14,8 @@ pub const HOURS_PER_MONTH: u64 = 730;
 pub const USAGE_DAYS_MAX: u64 = 400;
 
 /// An amount in the operator's currency, written as a decimal string with up to six decimals.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(
-    feature = "openapi",
-    derive(utoipa::ToSchema),
-    schema(value_type = String, pattern = r"^[0-9]{1,12}(\.[0-9]{1,6})?$", example = "0.015")
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, utoipa::ToSchema)]
+#[schema(value_type = String, pattern = r"^[0-9]{1,12}(\.[0-9]{1,6})?$", example = "0.015")]
 pub struct Money(u64);
 
 /// Error parsing [`Money`].
@@ -66,9 +62,8 @@ impl fmt::Display for Money {
 serde_as_text!(Money);
 
 /// Hourly prices of the resources that a VM reserves. An omitted price is zero.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Prices {
     pub vcpu_hour: Money,
     pub memory_gib_hour: Money,
@@ -95,9 +90,8 @@ impl Prices {
 }
 
 /// The power draw of one host.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PowerModel {
     /// Draw with idle CPUs.
     pub idle_watts: u32,
@@ -123,8 +117,7 @@ impl PowerModel {
 }
 
 /// The price of one or more VMs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CostEstimate {
     pub hourly: Money,
     /// The price of 730 hours.
@@ -145,8 +138,7 @@ impl fmt::Display for CostEstimate {
 }
 
 /// The usage of one project, including that of VMs that have since been deleted.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProjectUsageTotals {
     pub project: Name,
     pub vm_hours: f64,

@@ -15,9 +15,8 @@ use crate::limits::{DEVICES_PER_VM_MAX, PCI_FUNCTIONS_MAX};
 use crate::{ByteCount, Name, VcpuCount};
 
 /// Host resources for the exclusive use of a VM.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DedicatedResources {
     /// Whether each vCPU is pinned to a host CPU, on cores that no other VM uses.
     pub cpus: bool,
@@ -27,14 +26,24 @@ pub struct DedicatedResources {
     /// `cpus` or `hugepages`.
     pub numa_nodes: Option<u8>,
     /// Number of PCI devices, such as GPUs, to pass through from each named device pool.
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, u32>))]
+    #[schema(value_type = BTreeMap<String, u32>)]
     pub devices: BTreeMap<Name, u32>,
 }
 
 /// The size of a hugepage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+    strum::Display,
+)]
 pub enum HugepageSize {
     #[serde(rename = "2MiB")]
     #[strum(serialize = "2MiB")]
@@ -135,11 +144,10 @@ pub struct NumaNode {
 }
 
 /// A PCI device that can be passed through to a guest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PciDevice {
     /// Host addresses of the functions that are assigned together, such as a GPU and its audio.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub functions: Vec<HostPciAddress>,
     /// The NUMA node to which the device is attached, if known.
     pub node: Option<u16>,
@@ -184,8 +192,7 @@ impl NumaNode {
 }
 
 /// The NUMA nodes, CPUs and devices that a VM has on one host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DedicatedAssignment {
     /// One entry per NUMA node of the guest.
     pub nodes: Vec<NodeAssignment>,
@@ -193,8 +200,7 @@ pub struct DedicatedAssignment {
 }
 
 /// A VM's share of one host NUMA node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeAssignment {
     /// Number of the host's node.
     pub node: u16,
@@ -215,8 +221,7 @@ impl fmt::Display for DedicatedAssignment {
 }
 
 /// The total and free amounts of one dedicated resource on a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DedicatedPoolView {
     /// `cpus`, `hugepages-SIZE` or `devices/POOL`.
     pub resource: String,

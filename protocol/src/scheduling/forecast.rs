@@ -6,8 +6,7 @@ use strum::Display;
 use crate::{ByteCount, Name, VcpuCount, VmRef};
 
 /// A recommendation to resize a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SizeAdvice {
     pub vm: VmRef,
     pub project: Name,
@@ -20,10 +19,9 @@ pub struct SizeAdvice {
 }
 
 /// A resource of which the cluster can run out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ClusterResource {
     /// Allocated vCPUs.
     Vcpus,
@@ -36,8 +34,7 @@ pub enum ClusterResource {
 }
 
 /// The use and growth of one resource, in that resource's unit.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResourceTrend {
     pub resource: ClusterResource,
     /// The current allocation, or the highest load of the last 24 hours.

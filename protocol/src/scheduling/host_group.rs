@@ -6,9 +6,8 @@ use super::cost::{PowerModel, Prices};
 use crate::{Bounded as _, Labels};
 
 /// The settings of a host group.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostGroupSpec {
     /// Selects the hosts that have all of these labels. A host that several groups select belongs
     /// to the one with the most labels, and then to the first by name.

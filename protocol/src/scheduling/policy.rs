@@ -8,8 +8,7 @@ pub const DEFAULT_POLICY: &str = "default";
 /// How the scheduler rates the free capacity of a host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display, strum::EnumString)]
+#[derive(utoipa::ToSchema, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Strategy {
     /// Distributes VMs while keeping room for large ones.
@@ -22,9 +21,8 @@ pub enum Strategy {
 }
 
 /// Relative importance of the parts of a host's score, each from 0 to 100.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScoreWeights {
     /// How well the VM fits the host's free capacity, according to the strategy.
     pub fit: u8,
@@ -53,9 +51,8 @@ impl ScoreWeights {
 }
 
 /// The settings of a scheduling policy.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SchedulingPolicySpec {
     #[serde(default)]
     pub strategy: Strategy,

@@ -13,12 +13,10 @@ const MINUTE_MS: u64 = 60_000;
 const DAY_MINUTES: u64 = 24 * 60;
 
 /// Whether the rebalancer makes plans, and who applies them.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display, strum::EnumString,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::EnumString, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RebalanceMode {
     Off,
     /// An operator applies plans.
@@ -28,12 +26,10 @@ pub enum RebalanceMode {
 }
 
 /// What the rebalancer aims for. Every goal repairs broken rules and relieves contended hosts.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display, strum::EnumString,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::EnumString, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RebalanceGoal {
     /// Migrate as little as possible.
     Relieve,
@@ -44,13 +40,9 @@ pub enum RebalanceGoal {
 }
 
 /// A daily period in UTC. It may span midnight.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(try_from = "String", into = "String")]
-#[cfg_attr(
-    feature = "openapi",
-    derive(utoipa::ToSchema),
-    schema(value_type = String, format = "daily-window", example = "22:00-06:00")
-)]
+#[schema(value_type = String, format = "daily-window", example = "22:00-06:00")]
 pub struct DailyWindow([u64; 2]);
 
 /// Error parsing a [`DailyWindow`].
@@ -103,9 +95,8 @@ impl From<DailyWindow> for String {
 }
 
 /// The settings of the rebalancer. An omitted field takes its default.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RebalancerSettings {
     pub mode: RebalanceMode,
     pub goal: RebalanceGoal,
@@ -161,8 +152,8 @@ impl RebalancerSettings {
 /// Why the rebalancer moves a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum MoveReason {
     BrokenRule,
     Contention,
@@ -171,8 +162,7 @@ pub enum MoveReason {
 }
 
 /// The estimated cost of a migration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MoveCost {
     /// The full size of the memory and disks, before compression.
     pub bytes: ByteCount,
@@ -184,8 +174,7 @@ pub struct MoveCost {
 }
 
 /// One migration of a plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlannedMove {
     pub vm: VmRef,
     pub project: crate::Name,
@@ -198,8 +187,7 @@ pub struct PlannedMove {
 }
 
 /// The migrations that the rebalancer recommends now.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RebalancePlan {
     /// In the order in which they must start.
     pub moves: Vec<PlannedMove>,
@@ -213,9 +201,8 @@ pub struct RebalancePlan {
 }
 
 /// A move that an operator has reviewed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReviewedMove {
     pub vm: VmId,
     pub to: HostId,

@@ -11,8 +11,7 @@ use crate::{Bounded as _, Labels, Name};
 /// A set of hosts that can fail together, from the smallest to the largest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display, strum::EnumString)]
+#[derive(utoipa::ToSchema, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum FailureDomain {
     #[default]
@@ -24,9 +23,8 @@ pub enum FailureDomain {
 }
 
 /// Constraints and preferences for the choice of a VM's host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlacementRules {
     /// VMs with which this VM shares a host, rack or site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -58,9 +56,8 @@ pub struct PlacementRules {
 }
 
 /// Relates a VM to other VMs of its project. The rule also constrains the selected VMs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AffinityRule {
     /// Selects the VMs that have all of these labels.
     pub selector: Labels,
@@ -73,9 +70,8 @@ pub struct AffinityRule {
 }
 
 /// Distributes VMs of one project evenly over failure domains.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SpreadRule {
     /// Selects the VMs that have all of these labels. It must select the VM itself.
     pub selector: Labels,
@@ -91,9 +87,8 @@ pub struct SpreadRule {
 }
 
 /// Marks a host so that it receives only VMs with a matching toleration.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Taint {
     pub key: Name,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -106,7 +101,7 @@ pub struct Taint {
 /// Allows a VM on hosts with a taint.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub struct Toleration {
     /// The key of the taint to tolerate.
     pub key: Name,

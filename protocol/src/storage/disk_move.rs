@@ -51,9 +51,8 @@ impl DiskMove {
 }
 
 /// Request body of `POST /vms/{vm}/move-disks`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MoveDisks {
     /// The destination pool; `null` for the host's default disk location.
     pub pool: Option<Name>,

@@ -11,11 +11,9 @@ use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES, CHUNKS_MAX, IMAGE_FILES_MAX, TE
 use crate::{ByteCount, Digest, ImageId, Name};
 
 /// Purpose of a file in an image.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Deserialize, utoipa::ToSchema)]
 pub enum FileRole {
     /// A bootable raw disk; VMs get a qcow2 overlay on it.
     RawDisk,
@@ -31,8 +29,7 @@ pub enum FileRole {
 }
 
 /// One file of an image. The agent fetches all files before it starts a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageFile {
     pub role: FileRole,
     /// Digest of the whole file.
@@ -44,8 +41,7 @@ pub struct ImageFile {
 }
 
 /// The image metadata that an agent needs to boot a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageBoot {
     pub image: ImageId,
     pub files: Vec<ImageFile>,

@@ -17,8 +17,8 @@ use crate::{Bounded as _, ByteCount, Labels, LocalName, Name, ObjectId, VmId};
 /// Where a pool stores disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum PoolBackend {
     /// A separate directory on each host.
     LocalDirectory {
@@ -100,9 +100,8 @@ impl fmt::Debug for PoolSecret {
 }
 
 /// A pool's spec, as API clients send and read it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PoolSettings {
     pub backend: PoolBackend,
     /// The pool is on the hosts that have all of these labels.
@@ -120,7 +119,7 @@ pub struct PoolSettings {
     pub cache: DiskCache,
     /// The Ceph user's key. Write-only; an update that omits it keeps the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub key: Option<PoolSecret>,
 }
 
@@ -279,8 +278,7 @@ pub struct DiskRemoval {
 /// Whether a host can use a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(strum::Display)]
+#[derive(utoipa::ToSchema, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum PoolHealth {
     Ready,
@@ -293,9 +291,8 @@ pub enum PoolHealth {
 }
 
 /// Whether a host sees the locks that other hosts take in a shared directory.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum LockSupport {
@@ -341,8 +338,8 @@ impl PoolReport {
 /// The health of a pool over all of its connected hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum PoolState {
     /// Hosts are still checking the pool.
     Pending,
@@ -356,9 +353,8 @@ pub enum PoolState {
 }
 
 /// QEMU cache mode of a disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum DiskCache {

@@ -7,8 +7,7 @@ use crate::identity::project::DEFAULT_PROJECT;
 use crate::{ByteCount, Name, VolumeId};
 
 /// A detached disk in a host's inventory.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Volume {
     pub id: VolumeId,
     /// Display name; not necessarily unique.

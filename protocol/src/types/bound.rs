@@ -234,7 +234,6 @@ macro_rules! bounds {
         })*
 
         /// Lists the bounds of all fields, for the OpenAPI document.
-        #[cfg(feature = "openapi")]
         pub fn declared() -> Vec<$crate::types::bound::FieldBound> {
             let entry = |schema, field, is_for_items, bound| $crate::types::bound::FieldBound { schema, field, is_for_items, bound };
             vec![$(

@@ -26,7 +26,8 @@ macro_rules! uuid_id {
     ($($(#[$doc:meta])* $name:ident = $kind:literal;)*) => {$(
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, format = "uuid"))]
+        #[derive(utoipa::ToSchema)]
+        #[schema(value_type = String, format = "uuid")]
         pub struct $name([u8; 16]);
 
         impl $name {
@@ -101,7 +102,8 @@ macro_rules! counter {
             Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
         )]
         #[serde(transparent)]
-        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = u64))]
+        #[derive(utoipa::ToSchema)]
+        #[schema(value_type = u64)]
         pub struct $name(pub u64);
 
         impl $name {
@@ -146,11 +148,10 @@ counter! {
 }
 
 /// Id of an image: the digest of its manifest.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
-)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 #[serde(transparent)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9a-f]{64}$"))]
+#[derive(Deserialize, utoipa::ToSchema)]
+#[schema(value_type = String, pattern = "^[0-9a-f]{64}$")]
 pub struct ImageId(pub Digest);
 
 impl fmt::Display for ImageId {

@@ -23,7 +23,8 @@ pub const LABELS_BYTES_MAX: usize = 1024;
 /// (RFC 1123 section 2.1). Safe as a file name, host name, XML text and URL path segment.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"))]
+#[derive(utoipa::ToSchema)]
+#[schema(value_type = String, pattern = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$")]
 pub struct Name(Arc<str>);
 
 /// Error parsing a [`Name`].
@@ -93,9 +94,9 @@ impl<C> Decode<C> for Name {
 bincode::impl_borrow_decode!(Name);
 
 /// Key-value pairs for selectors and placement, sorted by key.
-#[derive(Clone, Default, PartialEq, Eq, Encode, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Encode, Deserialize, utoipa::ToSchema)]
 #[serde(try_from = "BTreeMap<String, String>")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = BTreeMap<String, String>))]
+#[schema(value_type = BTreeMap<String, String>)]
 pub struct Labels(Arc<[LabelPair]>);
 
 /// A key and its value. Pairs are sorted by key; a map would take ten times the memory.

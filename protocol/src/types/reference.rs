@@ -5,16 +5,14 @@ use serde::{Deserialize, Serialize};
 use crate::{HostId, Name, VmId};
 
 /// Reference to a host by id and name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostRef {
     pub id: HostId,
     pub name: Name,
 }
 
 /// Reference to a VM by id and name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmRef {
     pub id: VmId,
     pub name: Name,

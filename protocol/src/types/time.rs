@@ -15,11 +15,8 @@ use crate::Timestamp;
 /// with milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Encode, Decode)]
 #[serde(try_from = "String")]
-#[cfg_attr(
-    feature = "openapi",
-    derive(utoipa::ToSchema),
-    schema(value_type = String, format = "date-time", example = "2025-03-01T12:30:05.250Z")
-)]
+#[derive(utoipa::ToSchema)]
+#[schema(value_type = String, format = "date-time", example = "2025-03-01T12:30:05.250Z")]
 pub struct UtcTime(pub Timestamp);
 
 /// Error parsing a [`UtcTime`].

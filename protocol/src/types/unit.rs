@@ -16,7 +16,8 @@ macro_rules! quantity {
             Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize,
         )]
         #[serde(transparent)]
-        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = u64))]
+        #[derive(utoipa::ToSchema)]
+        #[schema(value_type = u64)]
         pub struct $name(pub u64);
 
         impl $name {
@@ -82,7 +83,8 @@ quantity! {
     Deserialize,
 )]
 #[serde(transparent)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = u32))]
+#[derive(utoipa::ToSchema)]
+#[schema(value_type = u32)]
 pub struct VcpuCount(pub u32);
 
 /// Error parsing a [`ByteCount`].

@@ -9,12 +9,11 @@ use crate::network::hostname::GuestHostname;
 
 /// A VM's cloud-init settings. User-data is encrypted and write-only. Any user with read access to
 /// the VM can see the other settings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CloudInit {
     /// Short or fully qualified host name of the guest. Defaults to the VM name.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub hostname: Option<GuestHostname>,
     /// Lines of `authorized_keys` for the image's default user.
     pub ssh_keys: Vec<String>,
@@ -26,7 +25,7 @@ pub struct CloudInit {
     pub user_data_secret: Option<Name>,
     /// The encrypted user-data, which members store instead of `user_data`. Not part of the API.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(ignore, value_type = Option<String>))]
+    #[schema(ignore, value_type = Option<String>)]
     pub sealed_user_data: Option<Sealed>,
     /// cloud-init network-config, version 1 or 2. Defaults to DHCP.
     pub network_config: Option<String>,

@@ -10,9 +10,8 @@ use crate::storage::pool::DiskCache;
 use crate::{ByteCount, ImageId, LocalName, Name, VmId, VolumeId};
 
 /// Boot firmware of a VM.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Firmware {
     /// UEFI for Windows or with Secure Boot; otherwise BIOS.
     #[default]
@@ -22,9 +21,8 @@ pub enum Firmware {
 }
 
 /// Graphical display of a VM.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DisplayKind {
     /// No graphics; only the serial console.
     #[default]
@@ -33,9 +31,8 @@ pub enum DisplayKind {
 }
 
 /// The bus through which a disk is attached.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum DiskBus {
@@ -66,9 +63,8 @@ impl DiskBus {
 }
 
 /// Limits on the sum of a disk's reads and writes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IoLimits {
     /// Maximum I/O operations per second. Unlimited by default.
     pub iops: Option<u32>,
@@ -77,9 +73,8 @@ pub struct IoLimits {
 }
 
 /// A CD drive.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CdDrive {
     /// The ISO image in the drive. Without one, the drive is empty.
     pub image: Option<ImageId>,
@@ -88,9 +83,8 @@ pub struct CdDrive {
 }
 
 /// Settings of a VM's root disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskOptions {
     /// Bus through which the disk is attached. The default depends on `os`.
     pub bus: Option<DiskBus>,
@@ -119,9 +113,8 @@ const fn default_disk_cache() -> DiskCache {
 }
 
 /// An additional disk of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DataDisk {
     /// Name of the disk. The first 20 characters are its serial number and must be unique in the
     /// VM. Linux shows the disk as `/dev/disk/by-id/virtio-NAME`.
@@ -166,9 +159,8 @@ pub fn serial_of(name: &Name) -> &str {
 }
 
 /// Device model of a NIC.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum NicModel {
@@ -184,16 +176,15 @@ pub enum NicModel {
 
 /// A NIC. Without `network`, `bridge` or `libvirt_network` it connects to the managed network
 /// named `default` or, if there is none, to the host's default bridge.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Nic {
     /// Managed network to connect to.
     pub network: Option<Name>,
     /// Addresses to request from the managed network, at most one per family. Others are assigned
     /// automatically.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// Lets the guest use any MAC and IP address on a managed network, as a router does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

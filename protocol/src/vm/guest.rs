@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{GUEST_ADDRESSES_MAX, GUEST_TEXT_LEN_MAX};
 
 /// Host name, OS and IP addresses reported by the guest agent.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema,
+)]
 pub struct GuestIdentity {
     pub hostname: Option<String>,
     /// Operating system, such as `Debian GNU/Linux 13 (trixie)`.
     pub os: Option<String>,
     /// IP addresses, excluding loopback and link-local ones.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
 }
 

@@ -31,8 +31,7 @@ impl fmt::Display for GuestBytes {
 serde_as_text!(GuestBytes);
 
 /// A program to run in a guest, without a shell.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestCommand {
     /// Path of the program, or a name on the guest agent's `PATH`.
@@ -41,30 +40,30 @@ pub struct GuestCommand {
     pub args: Vec<String>,
     /// Standard input in base64, at most 64 KiB.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = String, format = Byte))]
+    #[schema(value_type = String, format = Byte)]
     pub stdin: GuestBytes,
 }
 
 /// A process that the guest agent started. Its output is empty until it has exited.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema,
+)]
 pub struct GuestProcess {
     pub pid: u64,
     /// Exit status, or 128 plus the number of the fatal signal; `null` while the process runs.
     pub exit_code: Option<i64>,
     /// Standard output in base64.
-    #[cfg_attr(feature = "openapi", schema(value_type = String, format = Byte))]
+    #[schema(value_type = String, format = Byte)]
     pub stdout: GuestBytes,
     /// Standard error in base64.
-    #[cfg_attr(feature = "openapi", schema(value_type = String, format = Byte))]
+    #[schema(value_type = String, format = Byte)]
     pub stderr: GuestBytes,
     /// Whether `stdout` or `stderr` was truncated to 1 MiB.
     pub truncated: bool,
 }
 
 /// A part of a file in a guest.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestFileChunk {
     pub path: String,
@@ -72,7 +71,7 @@ pub struct GuestFileChunk {
     #[serde(default)]
     pub offset: u64,
     /// Content in base64, at most 256 KiB.
-    #[cfg_attr(feature = "openapi", schema(value_type = String, format = Byte))]
+    #[schema(value_type = String, format = Byte)]
     pub data: GuestBytes,
 }
 

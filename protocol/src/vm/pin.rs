@@ -11,15 +11,14 @@ use crate::encoding::tagged::is_default;
 pub const CPU_MODES: [&str; 3] = ["host-passthrough", "host-model", "maximum"];
 
 /// The `machine` and `cpu_model` of a VM's spec, resolved when the VM was placed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlatformPin {
     /// Versioned QEMU machine type, such as `pc-q35-7.2`.
     pub machine: LocalName,
     /// QEMU CPU model, or a libvirt CPU mode such as `host-model`.
     pub cpu_model: LocalName,
     /// CPU features that are enabled on top of the model.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub cpu_features: CpuFeatures,
     /// Version of NovaCron's choice of devices and their tuning. Omitted if it is 1.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -27,8 +26,9 @@ pub struct PlatformPin {
 }
 
 /// A set of default devices and their tuning. A VM keeps its version until it is repinned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
 pub struct HardwareVersion(pub u8);
 
 impl HardwareVersion {

@@ -9,8 +9,8 @@ use crate::LocalName;
 /// The kind of guest operating system, which selects defaults for the virtual hardware.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OsProfile {
     /// virtio devices and no display.
     #[default]
@@ -24,8 +24,8 @@ pub enum OsProfile {
 /// The time that the guest's real-time clock shows at power-on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ClockOffset {
     Utc,
     /// The time in the host's time zone.
@@ -35,8 +35,8 @@ pub enum ClockOffset {
 /// Device model of the graphics adapter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum VideoModel {
     Vga,
     Virtio,
@@ -50,8 +50,8 @@ pub enum VideoModel {
 /// Device model of the SCSI controller.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ScsiController {
     #[default]
     VirtioScsi,
@@ -66,8 +66,8 @@ pub enum ScsiController {
 /// A kind of device that the firmware can boot from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[derive(utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum BootDevice {
     /// The root disk, or the first data disk of a VM without a root disk.
     Disk,
@@ -91,9 +91,8 @@ macro_rules! impl_as_str {
 impl_as_str!(OsProfile, ClockOffset, VideoModel, ScsiController, BootDevice, DiskBus, NicModel);
 
 /// Layout of one CPU socket. The VM gets as many sockets as its vCPUs fill.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CpuTopology {
     /// Cores per socket. Defaults to 1.
     pub cores: u32,

@@ -76,7 +76,7 @@ pub enum OnDisconnect {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub enum HaPolicy {
     /// The VM is not restarted on another host.
     #[default]
@@ -123,9 +123,8 @@ impl HaPolicy {
 
 /// Policy for power state changes made outside NovaCron, such as with `virsh` or by a guest
 /// shutdown.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnDrift {
     /// The agent returns the VM to the power state that was last requested through NovaCron.
     #[default]
@@ -137,9 +136,8 @@ pub enum OnDrift {
 
 /// Policy for a running VM whose host shuts down or reboots. A guest that cannot be saved or migrated
 /// is shut down.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnHostShutdown {
     /// The guest is shut down, and boots when the host is back.
     #[default]

@@ -26,9 +26,8 @@ sparse_struct! {
     required = "cpus", "memory";
 
     /// Hardware and policies of a VM.
-    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
     #[serde(deny_unknown_fields)]
-    #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
     pub struct VmSpec {
         /// Number of vCPUs.
         pub cpus: VcpuCount,
@@ -134,7 +133,7 @@ sparse_struct! {
         /// running. `stop-after DURATION` stops it after that delay. `fence` forces it off, so that
         /// another host can safely start it.
         #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(value_type = String, example = "stop-after 10m"))]
+        #[schema(value_type = String, example = "stop-after 10m")]
         pub on_disconnect: OnDisconnect,
         /// How to handle power state changes made outside NovaCron.
         #[serde(default)]
@@ -150,18 +149,18 @@ sparse_struct! {
         /// Interval at which point-in-time copies of the disks are sent to another host. On
         /// failover the VM starts only on that host, from the latest replica.
         #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "15m"))]
+        #[schema(value_type = Option<String>, example = "15m")]
         pub replicate: Option<ReplicationInterval>,
         /// Recovery point objective: an alert fires if the latest backup is older than this.
         #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "26h"))]
+        #[schema(value_type = Option<String>, example = "26h")]
         pub rpo: Option<RecoveryPointObjective>,
         /// Whether requests to delete the VM are rejected. A clone does not inherit this setting.
         #[serde(default)]
         pub delete_protection: bool,
         /// Time that the guest gets to shut down before it is forced off, from 1s to 10m.
         #[serde(default)]
-        #[cfg_attr(feature = "openapi", schema(value_type = String, example = "5m"))]
+        #[schema(value_type = String, example = "5m")]
         pub stop_timeout: StopTimeout,
         /// Free-form note about the VM: at most 1,024 characters, without control characters.
         #[serde(default)]
@@ -182,7 +181,7 @@ fn one_nic() -> Vec<Nic> {
 /// When a change to a spec field takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub enum ChangeEffect {
     /// The spec change takes effect immediately, without affecting the guest.
     Now,

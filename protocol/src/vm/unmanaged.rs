@@ -27,8 +27,7 @@ pub struct UnmanagedDomain {
 }
 
 /// A disk of a libvirt domain that NovaCron does not manage.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UnmanagedDisk {
     /// Target device name, such as `vda`.
     pub device: String,

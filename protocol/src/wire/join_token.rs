@@ -22,7 +22,7 @@ const PREFIX: &str = "novacron1.";
 /// The kind of node that may join with a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub enum JoinRole {
     Host,
     Member,

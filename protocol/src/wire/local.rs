@@ -63,9 +63,8 @@ pub struct LocalVm {
 }
 
 /// Request body of `POST /vms/{vm}/stop` and `/restart`. An empty body selects the defaults.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StopVm {
     #[serde(default)]
     pub mode: StopChoice,
@@ -92,9 +91,8 @@ impl StopVm {
 }
 
 /// How to stop a VM.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum StopChoice {
     /// Requests an ACPI shutdown, and forces the VM off after the grace period.
     #[default]

@@ -20,21 +20,9 @@ pub const RELEASE_KEYS_DIR: &str = "/etc/novacron/release-keys";
 pub const PACKAGE_BYTES_MAX: u64 = 512 << 20;
 
 /// A program that the cluster can upgrade. `Display` gives the name of its package.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    strum::Display,
-    strum::EnumString,
-)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::EnumString, utoipa::ToSchema)]
 pub enum UpgradeComponent {
     #[strum(serialize = "novacron-agent")]
     Agent,

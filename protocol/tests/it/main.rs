@@ -8,6 +8,5 @@
 mod arbitrary;
 mod decoders;
 mod golden;
-#[cfg(feature = "openapi")]
 mod reference;
 mod samples;

@@ -13,7 +13,7 @@ use utoipa::{PartialSchema as _, ToSchema as _};
 const INTRODUCTION: &str = "\
 # VM spec reference
 
-<!-- Generated from protocol/src/vm/. Run `UPDATE_DOCS=1 cargo test -p novacron-protocol --features openapi`. -->
+<!-- Generated from protocol/src/vm/. Run `UPDATE_DOCS=1 cargo test -p novacron-protocol`. -->
 
 A VM spec describes the hardware and policies of a VM. It is the `spec` of a VM manifest and of API
 requests. Unknown fields are rejected. A size is a number of bytes or a string such as `512MiB` or

@@ -13,15 +13,13 @@ const NAMES_MAX: usize = 5;
 const TASK_FAILURE_MIN: Millis = Millis(60_000);
 
 /// Response to `GET /cluster/doctor`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DoctorView {
     pub findings: Vec<Finding>,
 }
 
 /// Result of one health check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Finding {
     /// What was checked, such as `hosts`. A check can have several findings.
     pub check: String,
@@ -32,9 +30,8 @@ pub struct Finding {
 }
 
 /// Whether a health check passed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum CheckGrade {
     Ok,
     Warn,

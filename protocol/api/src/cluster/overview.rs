@@ -11,8 +11,7 @@ use crate::event::EventView;
 use crate::migration::MigrationView;
 
 /// Response to `GET /overview`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Overview {
     /// Name of the cluster.
     pub cluster: String,
@@ -36,8 +35,7 @@ pub struct Overview {
 }
 
 /// A condition that needs an operator's attention.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OverviewProblem {
     pub severity: AlertSeverity,
     pub kind: ProblemSubject,
@@ -54,7 +52,7 @@ pub struct OverviewProblem {
 /// The kind of object that has a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(utoipa::ToSchema)]
 pub enum ProblemSubject {
     Cluster,
     Member,
@@ -72,8 +70,7 @@ pub enum ProblemSubject {
 }
 
 /// Totals of the selected VMs.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OverviewVms {
     pub total: usize,
     /// Number of VMs in each state that occurs.
@@ -83,16 +80,14 @@ pub struct OverviewVms {
 }
 
 /// Resources of the connected hosts.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OverviewCapacity {
     pub total: ResourceAmounts,
     pub allocated: ResourceAmounts,
 }
 
 /// The state and load of a host.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OverviewHost {
     pub id: HostId,
     pub name: Name,
@@ -112,8 +107,7 @@ pub struct OverviewHost {
 }
 
 /// The quality of a link between a member and a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OverviewLink {
     pub rtt_us: u64,
     /// Packet loss since the session began, in parts per million.
@@ -123,8 +117,7 @@ pub struct OverviewLink {
 }
 
 /// Total use by the selected VMs in the last 15 minutes. Values are `null` without samples.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OverviewUsage {
     /// The time of each value, in milliseconds since the Unix epoch.
     pub times_ms: Vec<u64>,
@@ -135,8 +128,7 @@ pub struct OverviewUsage {
 }
 
 /// A VM with its CPU use.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BusyVm {
     pub vm: VmRef,
     pub project: Name,
@@ -146,8 +138,7 @@ pub struct BusyVm {
 }
 
 /// A VM that is migrating.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OverviewMigration {
     pub vm: VmRef,
     pub project: Name,

@@ -9,15 +9,14 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// The spec in `POST /peers`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AddPeer {
     /// A peer token from the other cluster.
-    #[cfg_attr(feature = "openapi", schema(max_length = 4096))]
+    #[schema(max_length = 4096)]
     pub token: String,
     /// The projects of this cluster in which the peer may act.
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
+    #[schema(max_items = 256)]
     pub projects: BTreeSet<Name>,
     /// The role that the peer and its users cannot exceed in those projects.
     #[serde(default = "default_role")]
@@ -35,8 +34,7 @@ impl std::fmt::Debug for AddPeer {
 }
 
 /// A peer cluster, and the responding member's link to it. The id is the peer's cluster id.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PeerView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ClusterId>,
@@ -54,12 +52,11 @@ pub struct PeerView {
 }
 
 /// The spec in `POST /peer-tokens`. The token's name becomes the name of the peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreatePeerToken {
     /// The projects of this cluster in which the peer may act.
-    #[cfg_attr(feature = "openapi", schema(max_items = 256))]
+    #[schema(max_items = 256)]
     pub projects: BTreeSet<Name>,
     /// The role that the peer and its users cannot exceed in those projects.
     #[serde(default = "default_role")]
@@ -74,8 +71,7 @@ pub struct CreatePeerToken {
 }
 
 /// An unused peer token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PeerTokenView {
     #[serde(flatten)]
     pub meta: ResourceMeta<TokenId>,

@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// Room for a future VM of the same name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReservationView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -23,8 +22,7 @@ pub struct ReservationView {
 }
 
 /// Response to `POST /federation/placements`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct GlobalPlacement {
     /// The chosen cluster; `null` in a dry run if no cluster can take the VM.
     pub cluster: Option<Name>,
@@ -35,8 +33,7 @@ pub struct GlobalPlacement {
 }
 
 /// How well one cluster suits a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterEvaluation {
     pub cluster: Name,
     /// Why the cluster cannot take the VM; `null` if it can.

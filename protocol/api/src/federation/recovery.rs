@@ -10,18 +10,16 @@ use crate::operation::OperationRef;
 use crate::resource::ResourceMeta;
 
 /// Whether a cluster may run the VMs of a recovery plan, or stores their replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RecoveryRole {
     Owner,
     Standby,
 }
 
 /// A recovery plan as one of its two clusters knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RecoveryPlanView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -42,8 +40,7 @@ pub struct RecoveryPlanView {
 }
 
 /// The replica of a VM in a recovery plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RecoveryVmView {
     pub id: VmId,
     pub name: Name,
@@ -56,9 +53,8 @@ pub struct RecoveryVmView {
 }
 
 /// Request for a failover or failback.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RecoveryFailover {
     /// Take the VMs over without the owner. This loses their writes since the last replica, and
     /// they run in both clusters until the owner is reachable again or has been switched off.
@@ -66,9 +62,8 @@ pub struct RecoveryFailover {
 }
 
 /// Request for a test failover.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RecoveryTest {
     /// Managed network for all NICs of the test VMs. Without it, they have no NICs.
     pub network: Option<Name>,

@@ -8,8 +8,7 @@ use novacron_protocol::{ByteCount, Name, VcpuCount};
 use serde::{Deserialize, Serialize};
 
 /// The cluster that an entry of the combined view comes from.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ViewSource {
     /// The name of the responding cluster, or of one of its peers.
     pub cluster: Name,
@@ -22,8 +21,7 @@ pub struct ViewSource {
 }
 
 /// A VM in any cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FederatedVm {
     #[serde(flatten)]
     pub source: ViewSource,
@@ -32,8 +30,7 @@ pub struct FederatedVm {
 }
 
 /// A host in any cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FederatedHost {
     #[serde(flatten)]
     pub source: ViewSource,
@@ -42,8 +39,7 @@ pub struct FederatedHost {
 }
 
 /// A firing alert in any cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FederatedAlert {
     #[serde(flatten)]
     pub source: ViewSource,
@@ -52,8 +48,7 @@ pub struct FederatedAlert {
 }
 
 /// The totals of a cluster, limited to what the caller may read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FederatedCluster {
     #[serde(flatten)]
     pub source: ViewSource,
@@ -74,8 +69,7 @@ pub struct FederatedCluster {
 }
 
 /// The hosts of a cluster, and the resources of those that are connected.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostTotals {
     pub total: usize,
     pub connected: usize,

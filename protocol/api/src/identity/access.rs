@@ -7,16 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// The permissions of a role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RoleInput {
     pub rules: Vec<PermissionRule>,
 }
 
 /// A built-in or custom role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RoleView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -26,9 +24,8 @@ pub struct RoleView {
 }
 
 /// The user or group to which a binding gives a role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum BindingSubject {
     User {
         name: Name,
@@ -40,9 +37,8 @@ pub enum BindingSubject {
 }
 
 /// The settings of a binding. They cannot change after its creation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BindingInput {
     pub subject: BindingSubject,
     pub role: Name,
@@ -53,8 +49,7 @@ pub struct BindingInput {
 }
 
 /// The assignment of a role to a user or group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BindingView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -62,15 +57,13 @@ pub struct BindingView {
 }
 
 /// Response to `GET /auth/can-i`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AccessDecision {
     pub allowed: bool,
 }
 
 /// Response to `GET /auth/permissions`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PermissionsView {
     /// The caller's cluster-wide permissions.
     pub cluster: Vec<PermissionRule>,

@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::user::redacted_debug;
 
 /// Request body of `POST /api-tokens`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateApiToken {
     /// Name of the token, unique per user.
     pub name: Name,
@@ -24,8 +23,7 @@ pub struct CreateApiToken {
 }
 
 /// An API token without its secret, as listed by `GET /api-tokens`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ApiTokenView {
     pub id: ObjectId,
     pub name: Name,
@@ -36,8 +34,7 @@ pub struct ApiTokenView {
 }
 
 /// Response to `POST /api-tokens`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ApiTokenCreated {
     #[serde(flatten)]
     pub view: ApiTokenView,

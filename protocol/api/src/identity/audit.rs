@@ -4,8 +4,7 @@ use novacron_protocol::identity::audit::{AuditRecord, ChainLink};
 use serde::{Deserialize, Serialize};
 
 /// A page of audit records, newest first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AuditPage {
     pub items: Vec<AuditRecord>,
     /// Value of the `before` parameter for the next page; `null` once the search is complete.
@@ -13,8 +12,7 @@ pub struct AuditPage {
 }
 
 /// The result of verifying a copy of the audit log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AuditVerification {
     /// The position before the oldest record.
     pub anchor: ChainLink,

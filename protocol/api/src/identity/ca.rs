@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::operation::OperationRef;
 
 /// Request body of `POST /cluster/rotate-ca`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RotateCa {
     /// Require a rejoin token from hosts that miss the rotation. Use this if the CA key was stolen.
     #[serde(default)]
@@ -17,8 +16,7 @@ pub struct RotateCa {
 }
 
 /// The cluster CA and the progress of its rotation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CaView {
     /// Number of the newest CA, counting from 1.
     pub generation: u32,

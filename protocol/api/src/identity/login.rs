@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::user::{UserView, redacted_debug};
 
 /// Request body of `POST /auth/login`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PasswordLogin {
     pub user: Name,
-    #[cfg_attr(feature = "openapi", schema(max_length = 256))]
+    #[schema(max_length = 256)]
     pub password: String,
     /// The current six-digit code, if the user has enabled TOTP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -29,9 +28,8 @@ pub struct PasswordLogin {
 }
 
 /// Request body of `POST /auth/refresh`.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RefreshRequest {
     /// The latest refresh token. If absent, the refresh cookie is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,8 +37,7 @@ pub struct RefreshRequest {
 }
 
 /// The tokens of a login. Both are absent from a response that sets them as cookies.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TokenPair {
     /// JWT for the `Authorization: Bearer` header.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -56,8 +53,7 @@ pub struct TokenPair {
 }
 
 /// Response to `POST /auth/codes`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LoginCode {
     /// The secret that logs one browser in, at the dashboard's path `/login#code=CODE`.
     pub code: String,
@@ -65,21 +61,19 @@ pub struct LoginCode {
 }
 
 /// Request body of `POST /auth/codes/redeem`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RedeemCode {
     pub code: String,
 }
 
 /// An active login, as listed by `GET /logins`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LoginView {
     pub id: ObjectId,
     pub user: Name,
     /// IP address from which the user logged in.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
     pub created_at: UtcTime,
     pub refreshed_at: Option<UtcTime>,
@@ -89,8 +83,7 @@ pub struct LoginView {
 }
 
 /// Response to `GET /auth/whoami`: the caller and their credential.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WhoAmI {
     pub user: UserView,
     /// The user's groups, including those that the OIDC provider reported.
@@ -105,21 +98,19 @@ pub struct WhoAmI {
 }
 
 /// Request body of `PUT /users/{user}/password`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SetPassword {
-    #[cfg_attr(feature = "openapi", schema(min_length = 12, max_length = 256))]
+    #[schema(min_length = 12, max_length = 256)]
     pub password: String,
     /// Required when users replace their own password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(max_length = 256))]
+    #[schema(max_length = 256)]
     pub current_password: Option<String>,
 }
 
 /// Response to `POST /users/{user}/totp`: the seed for an authenticator app, returned only once.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TotpEnrolment {
     /// The seed in base32.
     pub secret: String,
@@ -128,12 +119,11 @@ pub struct TotpEnrolment {
 }
 
 /// Request body of `PUT /users/{user}/totp`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ConfirmTotp {
     /// The code that the authenticator app shows now.
-    #[cfg_attr(feature = "openapi", schema(pattern = "^[0-9]{6}$"))]
+    #[schema(pattern = "^[0-9]{6}$")]
     pub code: String,
 }
 

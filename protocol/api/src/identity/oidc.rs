@@ -5,8 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::login::TokenPair;
 
 /// The login methods that a member offers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LoginMethods {
     /// Whether local users can log in with a password.
     pub password: bool,
@@ -15,8 +14,7 @@ pub struct LoginMethods {
 }
 
 /// A device login (RFC 8628) that waits for the user's approval.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DeviceLogin {
     /// Secret with which the client polls any member for the result.
     pub ticket: String,
@@ -31,19 +29,17 @@ pub struct DeviceLogin {
 }
 
 /// Request for the result of a device login.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DevicePoll {
     /// The ticket returned when the login began.
-    #[cfg_attr(feature = "openapi", schema(max_length = 8192))]
+    #[schema(max_length = 8192)]
     pub ticket: String,
 }
 
 /// Progress of a device login.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "status", rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DeviceLoginStatus {
     /// The user has not decided yet.
     Pending,

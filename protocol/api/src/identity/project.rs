@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// A project and its current usage.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProjectView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,

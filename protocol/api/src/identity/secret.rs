@@ -8,12 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// The content of a secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SecretValue {
     /// At most 65,536 bytes of text. It reads as `<redacted>`, which in an update keeps the value.
-    #[cfg_attr(feature = "openapi", schema(max_length = 65536))]
+    #[schema(max_length = 65536)]
     pub value: String,
 }
 
@@ -24,8 +23,7 @@ impl fmt::Debug for SecretValue {
 }
 
 /// A secret, with its value redacted.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SecretView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -33,24 +31,21 @@ pub struct SecretView {
 }
 
 /// The decrypted user-data of a VM.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserDataView {
     /// Null if the VM has none.
     pub user_data: Option<String>,
 }
 
 /// The cluster's data keys.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyringView {
     /// Oldest first. The last key encrypts new values; the others remain until a rotation ends.
     pub keys: Vec<DataKeyView>,
 }
 
 /// A data key, without its key material.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DataKeyView {
     pub id: u32,
     pub created_at: UtcTime,

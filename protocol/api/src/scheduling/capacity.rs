@@ -4,9 +4,8 @@ use novacron_protocol::capacity::{AdditionImpact, FailureImpact, WhatIfAddition}
 use serde::{Deserialize, Serialize};
 
 /// Request body of `POST /what-if`. The failures happen first, then the VMs are added.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WhatIfRequest {
     /// Id or name of a host that fails.
     pub host: Option<String>,
@@ -18,8 +17,7 @@ pub struct WhatIfRequest {
 }
 
 /// Result of a simulation. Each part is `null` unless it was requested.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WhatIfReport {
     pub failure: Option<FailureImpact>,
     pub addition: Option<AdditionImpact>,

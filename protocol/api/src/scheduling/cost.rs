@@ -6,24 +6,21 @@ use novacron_protocol::scheduling::cost::ProjectUsageTotals;
 use serde::{Deserialize, Serialize};
 
 /// Request body of `PUT /hosts/{host}/credentials`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SetCredentials {
     /// The secret to send to the host's agent; `null` withdraws the credentials.
     pub secret: Option<SecretRef>,
 }
 
 /// Response of `GET /cost-estimate`: the prices of one size of VM, cheapest first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CostComparison {
     pub items: Vec<CostOption>,
 }
 
 /// Response of `GET /usage`: the resources that projects reserved in a period.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UsageReport {
     /// Start of the first day of the period.
     pub from: UtcTime,

@@ -5,8 +5,7 @@ use novacron_protocol::{HostRef, UtcTime, VmRef};
 use serde::{Deserialize, Serialize};
 
 /// An amount of CPU time and memory.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LoadView {
     pub cpu_cores: f64,
     pub memory_bytes: u64,
@@ -14,8 +13,7 @@ pub struct LoadView {
 
 /// The forecast of one VM, or the sum for the VMs of a host. A VM without usable metrics counts
 /// with its reservation in every value.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DemandForecast {
     /// States what the forecast is based on.
     pub summary: String,
@@ -34,8 +32,7 @@ pub struct DemandForecast {
 }
 
 /// Response to `GET /vms/{vm}/forecast`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VmForecastView {
     pub vm: VmRef,
     pub forecast: DemandForecast,
@@ -45,8 +42,7 @@ pub struct VmForecastView {
 }
 
 /// Response to `GET /hosts/{host}/forecast`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostForecastView {
     pub host: HostRef,
     pub forecast: DemandForecast,
@@ -55,8 +51,7 @@ pub struct HostForecastView {
 }
 
 /// Response to `GET /forecast/advice`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RightSizingReport {
     /// Undersized VMs first, then those that would free the most.
     pub items: Vec<SizeAdvice>,
@@ -67,8 +62,7 @@ pub struct RightSizingReport {
 }
 
 /// Response to `GET /forecast/capacity`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CapacityForecast {
     pub resources: Vec<ResourceTrend>,
     /// The reasons why some history could not be read.

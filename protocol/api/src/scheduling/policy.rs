@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// A host group and the totals of its hosts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostGroupView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,
@@ -23,8 +22,7 @@ pub struct HostGroupView {
 }
 
 /// A scheduling policy. It replaces a built-in policy of the same name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SchedulingPolicyView {
     #[serde(flatten)]
     pub meta: ResourceMeta<ObjectId>,

@@ -7,17 +7,15 @@ use serde::{Deserialize, Serialize};
 use crate::operation::OperationRef;
 
 /// Request body of `POST /rebalancer/apply`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApplyRebalance {
     /// If set, the request fails unless the current plan has exactly these moves.
     pub moves: Option<Vec<ReviewedMove>>,
 }
 
 /// The settings and activity of the rebalancer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RebalancerView {
     pub settings: RebalancerSettings,
     /// The moves of the plan in progress that have started, in order.
