@@ -4,8 +4,6 @@
 //! Within one format, versions add messages and fields. The first message of a session offers a
 //! range of versions, and the response selects one.
 
-use std::fmt;
-
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +16,20 @@ pub const ALPN_FOREIGN: &[u8] = b"novacron-federation/1";
 
 /// One version of the protocol.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
 )]
+#[display("v{_0}")]
 pub struct Version(pub u16);
 
 impl Version {
@@ -35,14 +45,9 @@ impl Default for Version {
     }
 }
 
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "v{}", self.0)
-    }
-}
-
 /// An inclusive range of protocol versions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, derive_more::Display)]
+#[display("{oldest} to {newest}")]
 pub struct VersionRange {
     pub oldest: Version,
     pub newest: Version,
@@ -72,12 +77,6 @@ impl VersionRange {
         let newest = self.newest.min(theirs.newest);
         let oldest = self.oldest.max(theirs.oldest);
         if oldest <= newest { Ok(newest) } else { Err(NoCommonVersion { ours: self, theirs }) }
-    }
-}
-
-impl fmt::Display for VersionRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to {}", self.oldest, self.newest)
     }
 }
 

@@ -44,6 +44,8 @@ const POWER_TRUSTED_FOR: Duration = Duration::from_secs(30);
 const LISTING_RETRIES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
 
 /// A [`Hypervisor`] whose domains are the instances of a cloud.
+#[derive(derive_more::Debug)]
+#[debug("CloudHypervisor {{ api: {api:?}, .. }}")]
 pub struct CloudHypervisor {
     api: Box<dyn CloudApi>,
     host: HostId,
@@ -564,12 +566,6 @@ impl CloudDriver for CloudHypervisor {
 
     fn drift(&self, vm: VmId) -> Vec<String> {
         Vec::from_iter(self.memory.lock().drifted.get(&vm).map(|_| "instance type".to_owned()))
-    }
-}
-
-impl std::fmt::Debug for CloudHypervisor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CloudHypervisor").field("api", &self.api).finish_non_exhaustive()
     }
 }
 

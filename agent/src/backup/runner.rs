@@ -43,7 +43,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A handle to this host's backups.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("BackupRunner {{ .. }}")]
 pub(crate) struct BackupRunner(Arc<RunnerState>);
 
 struct RunnerState {
@@ -75,12 +76,6 @@ struct BackupAssignment {
 enum BackupActivity {
     Waiting(String),
     Transferring(Arc<Progress>),
-}
-
-impl fmt::Debug for BackupRunner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupRunner").finish_non_exhaustive()
-    }
 }
 
 impl BackupRunner {

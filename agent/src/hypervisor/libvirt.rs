@@ -67,6 +67,8 @@ const DISK_QUERY_RETRY: Duration = Duration::from_secs(1800);
 const PROBE_WAIT: Duration = Duration::from_secs(120);
 
 /// Driver for one libvirt URI.
+#[derive(derive_more::Debug)]
+#[debug("Libvirt {{ uri: {uri:?}, .. }}")]
 pub struct Libvirt {
     uri: String,
     acceleration: Acceleration,
@@ -533,12 +535,6 @@ impl GuestDriver for Libvirt {
 
     fn identity(&self, vm: VmId) -> HypervisorResult<GuestIdentity> {
         self.call(|connection| connection.identity(vm))
-    }
-}
-
-impl std::fmt::Debug for Libvirt {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Libvirt").field("uri", &self.uri).finish_non_exhaustive()
     }
 }
 

@@ -27,6 +27,8 @@ const FILE: &str = "simulated.bin";
 const FILE_VERSION: u16 = 1;
 
 /// A simulated hypervisor.
+#[derive(derive_more::Debug)]
+#[debug("Simulated {{ options: {options:?}, .. }}")]
 pub struct Simulated {
     options: SimulatedOptions,
     file: PathBuf,
@@ -226,12 +228,6 @@ impl Hypervisor for Simulated {
 
     fn needs_images(&self) -> bool {
         false
-    }
-}
-
-impl std::fmt::Debug for Simulated {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Simulated").field("options", &self.options).finish_non_exhaustive()
     }
 }
 

@@ -1,6 +1,5 @@
 //! The inputs that workers and callbacks send to the event loop.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use novacron_agent_core::{DomainInfo, HostReconciler, TaskOutcome};
@@ -53,13 +52,9 @@ pub(crate) enum LoopInput {
 }
 
 /// A function that the event loop calls with the reconciler.
+#[derive(derive_more::Debug)]
+#[debug("ReconcilerCall")]
 pub(crate) struct ReconcilerCall(pub(crate) Box<dyn FnOnce(&mut HostReconciler) + Send>);
-
-impl fmt::Debug for ReconcilerCall {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ReconcilerCall")
-    }
-}
 
 /// Has the event loop run `call`. Returns `None` if the loop has ended.
 pub(super) async fn with_reconciler<T: Send + 'static>(

@@ -70,15 +70,11 @@ pub struct Client {
 }
 
 /// A streaming response body.
+#[derive(derive_more::Debug)]
+#[debug("ResponseStream({endpoint})")]
 pub struct ResponseStream {
     pub endpoint: Endpoint,
     pub reader: ureq::BodyReader<'static>,
-}
-
-impl Debug for ResponseStream {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ResponseStream({})", self.endpoint)
-    }
 }
 
 /// Failure of a single attempt against one endpoint.

@@ -7,7 +7,7 @@ use ureq::http::Uri;
 use ureq::tls::Certificate;
 
 /// The base URL of one member's API: `https://host:port`, without a trailing slash.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub struct Endpoint(String);
 
 impl Endpoint {
@@ -32,12 +32,6 @@ impl std::str::FromStr for Endpoint {
             return Err(refuse("must contain only a host and a port"));
         }
         Ok(Self(text.trim_end_matches('/').to_owned()))
-    }
-}
-
-impl std::fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

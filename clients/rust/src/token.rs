@@ -1,7 +1,8 @@
 //! Bearer tokens.
 
 /// An API token or a login's access token. Redacted in `Debug` output.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("BearerToken(..)")]
 pub struct BearerToken(String);
 
 impl BearerToken {
@@ -15,11 +16,5 @@ impl BearerToken {
     /// The value of the `Authorization` header.
     pub fn header(&self) -> String {
         format!("Bearer {}", self.0)
-    }
-}
-
-impl std::fmt::Debug for BearerToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("BearerToken(..)")
     }
 }

@@ -10,6 +10,8 @@ pub const VARIABLE: &str = "NOVACRON_BACKUP_PASSPHRASE";
 
 /// The `age` keys that encrypt and decrypt a backup. Secrets are wiped on drop and are never
 /// printed.
+#[derive(derive_more::Debug)]
+#[debug("BackupKey(..)")]
 pub struct BackupKey {
     pub(crate) recipients: Vec<Recipient>,
     /// Keys that can decrypt a backup. Empty if the key file contains only public keys.
@@ -151,12 +153,6 @@ impl BackupKey {
         // valid backup.
         identity.set_max_work_factor(WORK_MAX);
         Self { recipients: vec![Box::new(recipient)], identities: vec![Box::new(identity)] }
-    }
-}
-
-impl std::fmt::Debug for BackupKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("BackupKey(..)")
     }
 }
 

@@ -56,6 +56,8 @@ pub struct Condition {
 }
 
 /// The state to examine.
+#[derive(derive_more::Debug)]
+#[debug("Survey {{ now: {now:?}, .. }}")]
 pub struct Survey<'a> {
     pub state: &'a State,
     pub now: Timestamp,
@@ -211,11 +213,5 @@ impl Survey<'_> {
         self.selected()
             .filter_map(|object| Some(Condition::of(object, check(self, object)?)))
             .collect()
-    }
-}
-
-impl std::fmt::Debug for Survey<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Survey").field("now", &self.now).finish_non_exhaustive()
     }
 }

@@ -51,7 +51,8 @@ pub(super) struct BackfillReport {
 }
 
 /// The audit records on this member's disk. Cheap to clone. Methods that can fail block on I/O.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("AuditArchive {{ .. }}")]
 pub struct AuditArchive {
     /// Compressed blocks, by big-endian block number.
     blocks: sled::Db,
@@ -64,12 +65,6 @@ pub struct AuditArchive {
 }
 
 // sled's `Debug` implementation prints the whole database.
-impl std::fmt::Debug for AuditArchive {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("AuditArchive").finish_non_exhaustive()
-    }
-}
-
 impl AuditArchive {
     /// Opens or creates the archive in a member's data directory.
     ///

@@ -109,18 +109,14 @@ impl RepositorySettings {
 /// A repository's encryption key and S3 credentials. `Debug` does not show them.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
+#[derive(derive_more::Debug)]
+#[debug("RepositorySecrets(..)")]
 pub struct RepositorySecrets {
     /// 64 hexadecimal digits. Give it to add an existing repository; omit it to create a new one.
     #[schema(pattern = "^[0-9a-f]{64}$")]
     pub key: Option<String>,
     pub access_key_id: Option<String>,
     pub secret_access_key: Option<String>,
-}
-
-impl fmt::Debug for RepositorySecrets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RepositorySecrets(..)")
-    }
 }
 
 /// Everything that a host or member needs to open a repository.

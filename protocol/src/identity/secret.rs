@@ -1,7 +1,5 @@
 //! Encrypted values, encryption keys, and the API types of secrets.
 
-use std::fmt;
-
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +26,8 @@ impl Sealed {
 }
 
 /// A 256-bit encryption key. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, derive_more::Debug)]
+#[debug("SymmetricKey(..)")]
 pub struct SymmetricKey(pub [u8; 32]);
 
 impl SymmetricKey {
@@ -38,14 +37,9 @@ impl SymmetricKey {
     }
 }
 
-impl fmt::Debug for SymmetricKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SymmetricKey(..)")
-    }
-}
-
 /// 32 random bytes that prove possession of a token. Never printed by `Debug`.
-#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, derive_more::Debug)]
+#[debug("Secret(..)")]
 pub struct Secret(pub [u8; 32]);
 
 impl Secret {
@@ -53,11 +47,5 @@ impl Secret {
     /// hash is unnecessary, because the secret has 256 random bits.
     pub fn digest(&self) -> Digest {
         Digest::of(&self.0)
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
     }
 }

@@ -22,6 +22,7 @@ pub enum IpParseError {
 /// An IPv4 or IPv6 prefix without host bits, such as `10.0.0.0/24` (RFC 4632).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
 #[schema(value_type = String, format = "cidr", example = "10.0.0.0/24")]
+#[derive(derive_more::Display)]
 pub struct Cidr(IpNet);
 
 impl Cidr {
@@ -74,12 +75,6 @@ impl FromStr for Cidr {
         let net: IpNet = text.parse().map_err(|_| IpParseError::Prefix)?;
         let cidr = Self(net.trunc());
         if cidr.0 == net { Ok(cidr) } else { Err(IpParseError::HostBits(cidr)) }
-    }
-}
-
-impl fmt::Display for Cidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

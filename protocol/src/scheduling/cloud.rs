@@ -1,7 +1,6 @@
 //! Cloud hosts: what a cloud account offers, which VMs may use it, and its credentials.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -120,14 +119,9 @@ pub struct SecretRef {
 }
 
 /// The text of the secret that gives access to a cloud account. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("CloudCredentials(..)")]
 pub struct CloudCredentials(pub String);
-
-impl fmt::Debug for CloudCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CloudCredentials(..)")
-    }
-}
 
 /// The part of a desired set that only a cloud host gets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -117,7 +117,18 @@ impl PowerModel {
 }
 
 /// The price of one or more VMs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+    derive_more::Display,
+)]
+#[display("{hourly} per hour, {monthly} per month")]
 pub struct CostEstimate {
     pub hourly: Money,
     /// The price of 730 hours.
@@ -128,12 +139,6 @@ impl From<Money> for CostEstimate {
     fn from(hourly: Money) -> Self {
         let monthly = Money::from_micros(u128::from(hourly.0) * u128::from(HOURS_PER_MONTH));
         Self { hourly, monthly }
-    }
-}
-
-impl fmt::Display for CostEstimate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} per hour, {} per month", self.hourly, self.monthly)
     }
 }
 

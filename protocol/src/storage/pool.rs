@@ -89,15 +89,10 @@ impl fmt::Display for PoolBackend {
 }
 
 /// A Ceph user's key in base64, as `ceph auth get-key` prints it. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
+#[debug("PoolSecret(..)")]
 pub struct PoolSecret(pub String);
-
-impl fmt::Debug for PoolSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PoolSecret(..)")
-    }
-}
 
 /// A pool's spec, as API clients send and read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

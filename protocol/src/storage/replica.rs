@@ -3,7 +3,6 @@
 //! The control plane tells one host to send the replica and another to store it. Their agents
 //! transfer the data directly ([`wire::call`](crate::wire::call)) and report the result.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
@@ -15,7 +14,7 @@ use crate::types::unit::DurationError;
 use crate::{ByteCount, ClusterId, HostId, Millis, Name, ObjectId, Timestamp, VmId};
 
 /// Interval between two replications of a VM's disks, written like `15m`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, derive_more::Display)]
 pub struct ReplicationInterval(pub Millis);
 
 /// Tells a host whether it sends or stores the disk replica of one VM.
@@ -99,12 +98,6 @@ impl FromStr for ReplicationInterval {
 
     fn from_str(text: &str) -> Result<Self, DurationError> {
         text.parse().map(Self)
-    }
-}
-
-impl fmt::Display for ReplicationInterval {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

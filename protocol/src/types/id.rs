@@ -150,21 +150,10 @@ counter! {
 /// Id of an image: the digest of its manifest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
 #[serde(transparent)]
-#[derive(Deserialize, utoipa::ToSchema)]
+#[derive(Deserialize, utoipa::ToSchema, derive_more::Display, derive_more::Debug)]
 #[schema(value_type = String, pattern = "^[0-9a-f]{64}$")]
+#[debug("image:{_0}")]
 pub struct ImageId(pub Digest);
-
-impl fmt::Display for ImageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl fmt::Debug for ImageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "image:{}", self.0)
-    }
-}
 
 impl FromStr for ImageId {
     type Err = crate::types::digest::DigestError;

@@ -85,6 +85,7 @@ quantity! {
 #[serde(transparent)]
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = u32)]
+#[derive(derive_more::Display)]
 pub struct VcpuCount(pub u32);
 
 /// Error parsing a [`ByteCount`].
@@ -307,12 +308,6 @@ impl Sub for Timestamp {
 
     fn sub(self, earlier: Self) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))
-    }
-}
-
-impl fmt::Display for VcpuCount {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

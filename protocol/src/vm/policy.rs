@@ -12,7 +12,7 @@ use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
 
 /// Time that a guest gets to shut down before it is forced off, written like `2m`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub struct StopTimeout(pub Millis);
 
 impl Default for StopTimeout {
@@ -30,16 +30,10 @@ impl FromStr for StopTimeout {
     }
 }
 
-impl fmt::Display for StopTimeout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
 serde_as_text!(StopTimeout);
 
 /// The greatest acceptable age of a VM's latest backup, written like `26h`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub struct RecoveryPointObjective(pub Millis);
 
 impl FromStr for RecoveryPointObjective {
@@ -47,12 +41,6 @@ impl FromStr for RecoveryPointObjective {
 
     fn from_str(text: &str) -> Result<Self, DurationError> {
         text.parse().map(Self)
-    }
-}
-
-impl fmt::Display for RecoveryPointObjective {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
     }
 }
 

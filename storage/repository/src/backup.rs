@@ -6,7 +6,6 @@ mod reuse;
 mod writer;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use self::writer::DiskWriter;
 use crate::error::{RepositoryError, Result, if_intact};
@@ -19,7 +18,8 @@ use crate::source::DiskSource;
 const SEARCHED_MANIFESTS: usize = 5_000;
 
 /// The input of [`Repository::backup`].
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, derive_more::Debug)]
+#[debug("BackupRequest {{ id: {id:?}, .. }}")]
 pub struct BackupRequest<'a> {
     /// Unique in the repository: 1 to 64 letters, digits, hyphens or underscores.
     pub id: &'a str,
@@ -35,12 +35,6 @@ pub struct BackupRequest<'a> {
     pub disks: &'a [(&'a str, &'a dyn DiskSource)],
     /// At most 256 files with distinct names, of at most 64 MiB each.
     pub attachments: &'a [(&'a str, &'a [u8])],
-}
-
-impl fmt::Debug for BackupRequest<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("BackupRequest").field("id", &self.id).finish_non_exhaustive()
-    }
 }
 
 impl Repository {

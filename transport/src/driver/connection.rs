@@ -94,6 +94,8 @@ pub(super) struct ConnectionNotifiers {
 }
 
 /// The mutable state of a connection.
+#[derive(derive_more::Debug)]
+#[debug("ConnectionState {{ error: {error:?}, .. }}")]
 pub(super) struct ConnectionState {
     pub(super) quic: quinn_proto::Connection,
     pub(super) epoch: Instant,
@@ -703,11 +705,5 @@ impl ConnectionState {
     /// `STOP_SENDING`.
     pub(super) fn stream_done(&mut self, id: StreamId) -> Arc<Notify> {
         Arc::clone(self.stream_done.entry(id).or_default())
-    }
-}
-
-impl std::fmt::Debug for ConnectionState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ConnectionState").field("error", &self.error).finish_non_exhaustive()
     }
 }

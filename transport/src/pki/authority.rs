@@ -26,6 +26,8 @@ use crate::pki::signature::DesiredStateKey;
 use crate::pki::{pem_file, trust};
 
 /// The cluster's certificate authority. Its key is never printed.
+#[derive(derive_more::Debug)]
+#[debug("ClusterAuthority {{ cluster: {cluster:?}, .. }}")]
 pub struct ClusterAuthority {
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
@@ -245,12 +247,6 @@ impl ClusterAuthority {
         let signed =
             params.signed_by(&public_key, &self.issuer).map_err(AuthorityError::Signing)?;
         Ok(signed.der().to_vec())
-    }
-}
-
-impl std::fmt::Debug for ClusterAuthority {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ClusterAuthority").field("cluster", &self.cluster).finish_non_exhaustive()
     }
 }
 

@@ -25,6 +25,8 @@ pub use key_request::KeyRequest;
 pub use store::IdentityStore;
 
 /// The credentials of this host or member. `Debug` output omits the key.
+#[derive(derive_more::Debug)]
+#[debug("Identity {{ about: {info:?}, .. }}")]
 pub struct Identity {
     key: PrivatePkcs8KeyDer<'static>,
     certificate: CertificateDer<'static>,
@@ -251,12 +253,6 @@ impl Identity {
     fn known_roots(&self) -> impl Iterator<Item = &[u8]> {
         let listed = self.trust.authorities.iter().map(|ca| &ca.root);
         listed.chain(&self.former_roots).map(Vec::as_slice)
-    }
-}
-
-impl std::fmt::Debug for Identity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Identity").field("about", &self.info).finish_non_exhaustive()
     }
 }
 

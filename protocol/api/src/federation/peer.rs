@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::resource::ResourceMeta;
 
 /// The spec in `POST /peers`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, derive_more::Debug)]
 #[serde(deny_unknown_fields)]
+#[debug("AddPeer {{ projects: {projects:?}, .. }}")]
 pub struct AddPeer {
     /// A peer token from the other cluster.
     #[schema(max_length = 4096)]
@@ -25,12 +26,6 @@ pub struct AddPeer {
     /// hosts, so allow it only for a peer that you would trust with root on them.
     #[serde(default)]
     pub accept_migrations: bool,
-}
-
-impl std::fmt::Debug for AddPeer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("AddPeer").field("projects", &self.projects).finish_non_exhaustive()
-    }
 }
 
 /// A peer cluster, and the responding member's link to it. The id is the peer's cluster id.

@@ -1,25 +1,18 @@
 //! Secrets, and the keys that encrypt them.
 
-use std::fmt;
-
 use novacron_protocol::{ObjectId, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use crate::resource::ResourceMeta;
 
 /// The content of a secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, derive_more::Debug)]
 #[serde(deny_unknown_fields)]
+#[debug("SecretValue(..)")]
 pub struct SecretValue {
     /// At most 65,536 bytes of text. It reads as `<redacted>`, which in an update keeps the value.
     #[schema(max_length = 65536)]
     pub value: String,
-}
-
-impl fmt::Debug for SecretValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretValue(..)")
-    }
 }
 
 /// A secret, with its value redacted.

@@ -1,7 +1,6 @@
 //! Runs maintenance steps on a host. The leader polls for results, so a step outlives a lost link.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,8 @@ const POLL_TIME: Duration = Duration::from_secs(2);
 const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 
 /// Serves [`StepRequest`]s. The leader runs one step per repository at a time.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("StepServer(..)")]
 pub struct StepServer {
     throttle: Option<Throttle>,
     steps: Arc<Mutex<BTreeMap<ObjectId, RunningStep>>>,
@@ -30,12 +30,6 @@ pub struct StepServer {
 struct RunningStep {
     status: watch::Receiver<StepStatus>,
     polled: Arc<Notify>,
-}
-
-impl fmt::Debug for StepServer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StepServer(..)")
-    }
 }
 
 impl StepServer {

@@ -71,7 +71,8 @@ impl fmt::Debug for RepositoryKey {
 pub(crate) type BlobId = [u8; 32];
 
 /// The keys that are derived from a [`RepositoryKey`].
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Cipher {{ .. }}")]
 pub(crate) struct Cipher {
     id_key: [u8; 32],
     name_key: [u8; 32],
@@ -109,12 +110,6 @@ impl Cipher {
     fn aead(&self, context: &[u8]) -> LessSafeKey {
         let key = blake3::keyed_hash(&self.data_key, context);
         LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_bytes()).expect("a 256-bit key"))
-    }
-}
-
-impl fmt::Debug for Cipher {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Cipher").finish_non_exhaustive()
     }
 }
 

@@ -24,7 +24,8 @@ const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
 const LISTED_OBJECTS_MAX: usize = 10_000_000;
 
 /// The settings of an [`S3Store`]. `Debug` omits the credentials.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("S3Config {{ url: {url:?}, .. }}")]
 pub struct S3Config {
     /// `https://HOST[:PORT]/BUCKET[/PREFIX]`, or the same with `http`.
     pub url: String,
@@ -36,12 +37,6 @@ pub struct S3Config {
     /// Days for which [`ObjectStore::retain`] locks an object in compliance mode; 0 for no lock.
     pub lock_days: u32,
     pub throttle: Option<Throttle>,
-}
-
-impl fmt::Debug for S3Config {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("S3Config").field("url", &self.url).finish_non_exhaustive()
-    }
 }
 
 /// An [`ObjectStore`] in an S3 bucket. It follows no redirects and ignores proxy variables.

@@ -7,7 +7,8 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::wire::TrafficClass;
 
 /// Permission for a traffic class to send up to `bytes`. `Display` explains the decision.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{class} sends {bytes} bytes: {reason}")]
 pub struct Grant {
     pub class: TrafficClass,
     pub bytes: u64,
@@ -53,12 +54,6 @@ pub enum HoldReason {
     SiteCap { until: Option<Duration> },
     /// The traffic class is ready and waiting to be scheduled.
     Turn,
-}
-
-impl fmt::Display for Grant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} sends {} bytes: {}", self.class, self.bytes, self.reason)
-    }
 }
 
 impl fmt::Display for GrantReason {

@@ -12,6 +12,8 @@ use crate::pki::authority::new_key;
 use crate::pki::pem_file;
 
 /// A new private key and its PKCS #10 CSR. The key is never sent over the network.
+#[derive(derive_more::Debug)]
+#[debug("KeyRequest(..)")]
 pub struct KeyRequest {
     key: KeyPair,
     csr: Vec<u8>,
@@ -89,12 +91,6 @@ impl KeyRequest {
         params.distinguished_name = DistinguishedName::new();
         let csr = params.serialize_request(&key).map_err(key_error)?.der().to_vec();
         Ok(Self { key, csr })
-    }
-}
-
-impl std::fmt::Debug for KeyRequest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("KeyRequest(..)")
     }
 }
 

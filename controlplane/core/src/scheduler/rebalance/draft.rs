@@ -24,18 +24,13 @@ const RETURN_COOLDOWNS: u64 = 24;
 const DIRTY_RATE_PER_CPU: Bitrate = Bitrate::mbit(32);
 
 /// The inputs of the planner other than the cluster state.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("PlanInputs {{ at: {at:?}, .. }}")]
 pub struct PlanInputs<'a> {
     pub at: Timestamp,
     pub forecasts: &'a Forecasts,
     /// The predicted bandwidth of a host's link, if there is a prediction.
     pub bandwidth: &'a dyn Fn(HostId) -> Option<Bitrate>,
-}
-
-impl std::fmt::Debug for PlanInputs<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PlanInputs").field("at", &self.at).finish_non_exhaustive()
-    }
 }
 
 /// Why a plan cannot include a move.
