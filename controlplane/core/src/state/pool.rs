@@ -139,7 +139,7 @@ impl State {
     }
 
     /// The detached volumes in `pool`. For a local directory, this scans all hosts.
-    pub(crate) fn pool_volumes<'a>(&'a self, pool: &'a StoragePool) -> Vec<&'a Volume> {
+    pub fn pool_volumes<'a>(&'a self, pool: &'a StoragePool) -> Vec<&'a Volume> {
         if pool.is_shared() {
             return pool.volumes().collect();
         }
