@@ -12,7 +12,7 @@ from hypothesis import strategies
 RULES = {
     "names another object, which must exist": [
         r"there is no (image|metric|peer|pool|project|repository|role|secret|stored|user|volume) ",
-        r"is not among the projects of|has no network |/role: role \S+ grants nothing",
+        r"is not among the projects of|has no (network|default repository)|/role: role \S+ grants nothing",
         r"/source: cannot download|^/spec/token: invalid peer token",
     ],
     "depends on the object that is changed, or on its being new": [
@@ -51,7 +51,8 @@ RULES = {
 FORMATS = {
     "absolute-path": ["/var/empty/backups", "/var/empty/a b/"],
     "age-recipient": ["age1yvk32z5pn2z5jn5jq6leycfs50l3rdxjfaeaxrmmlctamzfgt9fqjj7683"],
-    "byte-size": ["512MiB", "1.5GiB", "2TB"],
+    "byte-size": ["512MiB", "3GiB", "2TB"],
+    "checksum": ["sha256:" + "0" * 64, "http://127.0.0.1:1/SHA256SUMS"],
     "cidr": ["10.0.0.0/8", "192.0.2.1/32", "fd00::/64"],
     "command-word": ["true", "--flag", "two words"],
     "cron": ["@daily", "*/5 * * * *", "0 3 1-7 jan mon"],

@@ -1,6 +1,6 @@
 //! The bounds of the fields of requests; see [`novacron_protocol::bounds`](mod@novacron_protocol::bounds).
 
-use novacron_protocol::types::bound::{between, line};
+use novacron_protocol::types::bound::{ANY, between, line};
 use novacron_protocol::{ByteCount, limits};
 
 use crate::backup::RestoreDestination;
@@ -36,7 +36,7 @@ novacron_protocol::bounds! {
     RestoreDestination { disks in InPlace: between(0, limits::DISKS_MAX + 1) };
     VolumeSpec { size: between(ByteCount::mib(1), limits::DISK_MAX) };
     ResizeVolume { size: between(1, limits::DISK_MAX) };
-    PullImage {} parsed { source: novacron_protocol::types::bound::ANY.format("image-source") };
+    PullImage {} parsed { source: ANY.format("image-source"), checksum: ANY.format("checksum") };
     CloneVm {} parsed {
         network_config: between(0, limits::CLOUD_INIT_BYTES_MAX).pattern(novacron_protocol::bounds::syntax::NO_NUL),
     };

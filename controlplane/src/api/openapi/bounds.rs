@@ -124,6 +124,8 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
         "metric" => pattern(QUERY_NAME),
         "match" => json!({ "format": "label-matchers" }),
         "memory" | "disk" => json!({ "format": "byte-size" }),
+        "cron" => json!({ "format": "cron" }),
+        "time_zone" => json!({ "format": "time-zone" }),
         "group_by" => query_list(QUERY_NAME),
         "function" => json!({ "enum": query::WindowFunction::VARIANTS }),
         "aggregate" => json!({ "enum": query::Aggregation::VARIANTS }),
