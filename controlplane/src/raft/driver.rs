@@ -23,7 +23,6 @@ mod ready;
 mod rounds;
 mod snapshots;
 mod stalls;
-mod thrifty;
 mod timing;
 
 use std::collections::BTreeMap;
@@ -56,7 +55,6 @@ use self::memory_log::MemoryLog;
 use self::publish::StatusLog;
 use self::snapshots::SnapshotMaker;
 use self::stalls::StallTracker;
-use self::thrifty::ThriftySender;
 use self::timing::ElectionTimeout;
 use super::deliveries::{SnapshotDeliveries, SnapshotDelivery};
 use super::handle::{DriverInput, Proposal, RaftHandle, SnapshotRejection};
@@ -158,7 +156,6 @@ pub struct Driver<O> {
     reads: BatchQueue<ReadReply>,
     waiters: PendingRequests,
     commit_broadcast: CommitBroadcast,
-    thrifty: ThriftySender,
     inbox: Receiver<DriverInput>,
     /// The inbox message that woke the Raft driver, which its next iteration handles first.
     woken_by: Option<DriverInput>,
@@ -269,7 +266,6 @@ impl<O: Outbound> Driver<O> {
             proposals: BatchQueue::new(proposals),
             reads: BatchQueue::new(reads),
             commit_broadcast: CommitBroadcast::default(),
-            thrifty: ThriftySender::default(),
             inbox,
             woken_by: None,
             inbox_tx,
@@ -351,7 +347,6 @@ impl<O: Outbound> Driver<O> {
             self.node.raft.bcast_append();
         }
         self.handle_ready()?;
-        self.thrifty.poll_due(now).into_iter().for_each(|message| self.transmit(message));
         self.respond_to_snapshots();
         if self.is_done() {
             self.waiters.fail_all(&ProposeRejection::Stopping);
@@ -362,7 +357,6 @@ impl<O: Outbound> Driver<O> {
             self.proposals.poll_timeout(now),
             self.reads.poll_timeout(now),
             self.commit_broadcast.poll_timeout(),
-            self.thrifty.poll_timeout(),
         ];
         Ok(due.into_iter().flatten().chain([self.next_tick]).min())
     }
@@ -490,26 +484,8 @@ impl<O: Outbound> Driver<O> {
             let interval = self.tick * self.options.heartbeat_ticks as u32;
             self.stalls.handle_leader(self.now, Term(message.term), interval);
         }
-        if self.is_awaited(&message) {
-            self.thrifty.handle_timely_response(&message);
-        }
         if let Err(error) = self.node.step(message) {
             tracing::debug!(%from, %error, "ignored Raft message");
-        }
-    }
-
-    /// Returns whether `message` is a response that the leader still needs to reach a quorum,
-    /// either to commit entries or to confirm a `ReadIndex` request.
-    fn is_awaited(&self, message: &eraftpb::Message) -> bool {
-        let raft = &self.node.raft;
-        match message.get_msg_type() {
-            eraftpb::MessageType::MsgAppendResponse => {
-                !message.reject && message.index > raft.raft_log.committed
-            }
-            eraftpb::MessageType::MsgHeartbeatResponse => {
-                raft.read_only.pending_read_index.contains_key(&message.context[..])
-            }
-            _ => false,
         }
     }
 

@@ -240,19 +240,11 @@ impl<O: Outbound> Driver<O> {
             if self.is_leader() && message.get_msg_type() == eraftpb::MessageType::MsgAppend {
                 self.commit_broadcast.handle_sent(LogIndex(message.commit));
             }
-            let raft = &self.node.raft;
-            let is_quorum = |others: &[u64]| {
-                raft.prs().has_quorum(&others.iter().copied().chain([raft.id]).collect())
-            };
-            // Never delay messages during a leadership transfer, which blocks writes until the
-            // target catches up.
-            let may_wait = self.is_leader() && raft.lead_transferee.is_none();
-            let is_spare = may_wait && self.thrifty.is_spare(&message, is_quorum);
-            self.thrifty.submit(self.now, message, is_spare).for_each(|it| self.transmit(it));
+            self.transmit(message);
         }
     }
 
-    pub(super) fn transmit(&mut self, message: eraftpb::Message) {
+    fn transmit(&mut self, message: eraftpb::Message) {
         let to = message.to;
         let state = message.get_snapshot().data.clone();
         let message = convert::message_to_wire(message);
