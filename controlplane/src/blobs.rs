@@ -17,12 +17,13 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::storage::image::ImageManifest;
 use novacron_protocol::{ByteCount, Digest, ImageId};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 pub(crate) use convert::IncomingDisk;

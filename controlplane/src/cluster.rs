@@ -6,14 +6,13 @@ pub(crate) mod counts;
 pub mod forward;
 pub mod throttled_watch;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::controllers::membership;
-use novacron_controlplane_core::outcome;
 use novacron_controlplane_core::scheduler::proposal;
-use novacron_controlplane_core::{Envelope, State};
+use novacron_controlplane_core::{Envelope, State, outcome};
 use novacron_daemon::{Clock, trace};
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::wire::TrafficClass;
@@ -21,6 +20,7 @@ use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, Pr
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Digest, LogIndex, MemberId, RequestId};
 use novacron_transport::Session;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Span;
@@ -417,7 +417,7 @@ impl ClusterHandle {
     /// Returns the [`Forwarder`] that batches commands to the leader over `session`, creating a new
     /// one if the session has changed.
     fn forwarder(&self, session: &Session) -> Forwarder {
-        let mut current = self.forwarder.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.forwarder.lock();
         let forwarder = current.take().filter(|forwarder| forwarder.uses_session(session));
         current.insert(forwarder.unwrap_or_else(|| Forwarder::new(session.clone()))).clone()
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::wire::TrafficClass;
@@ -11,6 +11,7 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Bitrate, HostId};
 use novacron_transport::pba::PredictionBasis;
 use novacron_transport::{Body, Session, SessionError};
+use parking_lot::{Mutex, RwLock};
 
 /// Longer than the agent waits for libvirt, which compiles the guest's AppArmor profile twice for this.
 const SCREENSHOT_TIMEOUT: Duration = Duration::from_secs(50);
@@ -24,8 +25,8 @@ const WRONG_CLOCKS_MAX: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub struct PeerSessions {
     sessions: Arc<RwLock<BTreeMap<Peer, Session>>>,
-    arrivals: Arc<parking_lot::Mutex<BTreeSet<HostId>>>,
-    wrong_clocks: Arc<parking_lot::Mutex<BTreeMap<IpAddr, Instant>>>,
+    arrivals: Arc<Mutex<BTreeSet<HostId>>>,
+    wrong_clocks: Arc<Mutex<BTreeMap<IpAddr, Instant>>>,
 }
 
 /// Error from an RPC to a peer.
@@ -49,7 +50,7 @@ impl PeerSessions {
 
     pub fn insert(&self, session: Session) {
         let peer = session.peer();
-        self.sessions.write().expect("no panics under this lock").insert(peer, session);
+        self.sessions.write().insert(peer, session);
         if let Peer::Host(host) = peer {
             self.arrivals.lock().insert(host);
         }
@@ -81,7 +82,7 @@ impl PeerSessions {
 
     /// Removes a session, unless a newer one has replaced it.
     pub fn remove(&self, session: &Session) {
-        let mut sessions = self.sessions.write().expect("no panics under this lock");
+        let mut sessions = self.sessions.write();
         let current = sessions.get(&session.peer());
         if current.is_some_and(|current| current.stable_id() == session.stable_id()) {
             sessions.remove(&session.peer());
@@ -89,17 +90,17 @@ impl PeerSessions {
     }
 
     pub fn session(&self, peer: Peer) -> Option<Session> {
-        self.sessions.read().expect("no panics under this lock").get(&peer).cloned()
+        self.sessions.read().get(&peer).cloned()
     }
 
     pub fn sessions(&self) -> Vec<Session> {
-        self.sessions.read().expect("no panics under this lock").values().cloned().collect()
+        self.sessions.read().values().cloned().collect()
     }
 
     /// Returns the RTT to the most distant connected member. The election timeout is derived from
     /// this value, so each session's minimum RTT is used to exclude temporary delays.
     pub fn slowest_member(&self) -> Duration {
-        let sessions = self.sessions.read().expect("no panics under this lock");
+        let sessions = self.sessions.read();
         // Members sort before hosts.
         let members = sessions.iter().take_while(|(peer, _)| matches!(peer, Peer::Member(_)));
         members.map(|(_, session)| session.stats().rtt_min).max().unwrap_or_default()

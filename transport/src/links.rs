@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::types::backoff::Backoff;
@@ -14,6 +14,7 @@ use novacron_protocol::vm::lease;
 use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{DialAddress, MemberId};
 use novacron_transport_core::link::{LinkAction, LinkPriority, ReconnectingLink};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -122,7 +123,7 @@ impl Links {
     /// Replaces the member set: connects to new members, disconnects from removed ones and
     /// reconnects if an address changed.
     pub fn set_members(&self, members: &[(MemberId, DialAddress)]) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         let wanted: BTreeMap<_, _> = members.iter().cloned().collect();
         for (member, handle) in links.iter() {
             let addr = wanted.get(member).cloned();
@@ -137,25 +138,25 @@ impl Links {
 
     /// The addresses of all members, connected or not.
     pub fn addresses(&self) -> Vec<DialAddress> {
-        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.lock();
         links.values().filter_map(|handle| handle.wanted_tx.borrow().clone()).collect()
     }
 
     /// Returns the ids of all current members, whether or not they are connected.
     pub fn members(&self) -> Vec<MemberId> {
-        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.lock();
         links.iter().filter(|(_, it)| it.wanted_tx.borrow().is_some()).map(|(id, _)| *id).collect()
     }
 
     /// The member's session, when it is up.
     pub fn session(&self, member: MemberId) -> Option<Session> {
-        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.lock();
         live(&links.get(&member)?.session)
     }
 
     /// All sessions that are up, by member.
     pub fn sessions(&self) -> Vec<(MemberId, Session)> {
-        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.lock();
         let up =
             |(member, handle): (&MemberId, &LinkHandle)| Some((*member, live(&handle.session)?));
         links.iter().filter_map(up).collect()
@@ -188,7 +189,7 @@ impl Links {
 }
 
 fn live(slot: &SessionSlot) -> Option<Session> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner).clone().filter(|s| s.ended().is_none())
+    slot.lock().clone().filter(|s| s.ended().is_none())
 }
 
 type DialFuture = Pin<Box<dyn Future<Output = Result<Session, ConnectError>> + Send>>;
@@ -249,7 +250,7 @@ impl LinkTask {
     }
 
     fn peek(&self) -> Option<Session> {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.slot.lock().clone()
     }
 
     /// Pings the member, or closes the session if a normal idle timeout would have expired.
@@ -351,7 +352,7 @@ impl LinkTask {
     }
 
     fn put(&self, session: Option<Session>) -> Option<Session> {
-        std::mem::replace(&mut *self.slot.lock().unwrap_or_else(PoisonError::into_inner), session)
+        std::mem::replace(&mut *self.slot.lock(), session)
     }
 
     /// Reports a connection event to the owner of [`Links`]. The task keeps running if the event

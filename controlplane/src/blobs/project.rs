@@ -5,7 +5,6 @@
 //! copy another project's data.
 
 use std::collections::BTreeSet;
-use std::sync::{MutexGuard, PoisonError};
 
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::identity::project::Project;
@@ -25,7 +24,7 @@ pub(super) struct RecentUploads {
 impl BlobStore {
     /// Records that `project` has uploaded the content of a blob.
     pub(crate) fn record_upload(&self, project: &Project, digest: Digest) {
-        let mut recent = self.recent();
+        let mut recent = self.inner.recent.lock();
         if recent.current.len() >= BLOB_UPLOADS_RETAINED {
             recent.previous = std::mem::take(&mut recent.current);
         }
@@ -34,7 +33,7 @@ impl BlobStore {
 
     /// Whether `project` has recently uploaded a blob to this member.
     pub(crate) fn has_uploaded(&self, project: &Project, digest: Digest) -> bool {
-        let (key, recent) = (upload_key(project, digest), self.recent());
+        let (key, recent) = (upload_key(project, digest), self.inner.recent.lock());
         recent.current.contains(&key) || recent.previous.contains(&key)
     }
 
@@ -65,10 +64,6 @@ impl BlobStore {
         missing.extend(self.missing(usable).await?);
         digests.retain(|digest| missing.remove(digest));
         Ok(digests)
-    }
-
-    fn recent(&self) -> MutexGuard<'_, RecentUploads> {
-        self.inner.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,7 +5,7 @@
 
 mod queue;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::audit::AuditEntry;
@@ -13,6 +13,7 @@ use novacron_controlplane_core::command::{AuditCommand, ClusterCommand};
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_daemon::Clock;
 use novacron_protocol::identity::audit::{AuditResult, bounded};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::queue::AuditQueue;
 use crate::cluster::{ClusterError, ClusterHandle, fresh_key, unavailable};
@@ -107,8 +108,8 @@ impl Auditor {
         Envelope::system(self.clock.timestamp(), Command::Audit(AuditCommand::Append(entries)))
     }
 
-    fn queue(&self) -> std::sync::MutexGuard<'_, AuditQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queue(&self) -> MutexGuard<'_, AuditQueue> {
+        self.queue.lock()
     }
 
     /// Records that the node `actor` was denied `action`, such as a join.
@@ -144,8 +145,8 @@ impl Auditor {
         self.locked().total
     }
 
-    fn locked(&self) -> std::sync::MutexGuard<'_, AuditThrottle> {
-        self.throttle.lock().unwrap_or_else(PoisonError::into_inner)
+    fn locked(&self) -> MutexGuard<'_, AuditThrottle> {
+        self.throttle.lock()
     }
 }
 

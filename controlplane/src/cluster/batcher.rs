@@ -10,10 +10,11 @@
 //! nearly as large as the previous one. A lone client that sends one request at a time is never
 //! delayed.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -106,7 +107,7 @@ impl<S: BatchService> Batcher<S> {
     /// process them as a batch. No task is spawned while another is still filling its batch, or
     /// while `S::BATCHES_MAX` batches are in progress.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut PendingRequests<S>) -> T) -> T {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         let changed = change(&mut queue);
         if !queue.waiting.is_empty() && !queue.is_gathering && queue.batches < S::BATCHES_MAX {
             queue.is_gathering = true;
@@ -119,7 +120,7 @@ impl<S: BatchService> Batcher<S> {
 
     async fn serve_batch(self: Arc<Self>) {
         yield_now().await;
-        let filled = self.queue().wait_for_target();
+        let filled = self.queue.lock().wait_for_target();
         if let Some(filled) = filled {
             let _ = timeout(LINGER, filled).await;
         }
@@ -132,10 +133,6 @@ impl<S: BatchService> Batcher<S> {
                 .for_each(|(reply, response)| _ = reply.send(response));
         }
         self.change(|queue| queue.batches -= 1);
-    }
-
-    fn queue(&self) -> MutexGuard<'_, PendingRequests<S>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -257,12 +254,12 @@ mod tests {
         let batcher = Batcher::new(Count);
         let submit = |_| {
             let (reply, response) = oneshot::channel();
-            batcher.queue().push(1, reply).map(|()| response)
+            batcher.queue.lock().push(1, reply).map(|()| response)
         };
         let mut responses: Vec<_> = (0..WAITING_MAX).map(submit).collect();
         assert_eq!(submit(0).unwrap_err(), BatchError::Busy);
         responses.pop();
         submit(0).unwrap();
-        assert_eq!(batcher.queue().take_batch().0.len(), BATCH_MAX);
+        assert_eq!(batcher.queue.lock().take_batch().0.len(), BATCH_MAX);
     }
 }

@@ -5,12 +5,13 @@
 //! the driver polls in every iteration.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{LogIndex, MemberId};
+use parking_lot::{Mutex, MutexGuard};
 use raft::SnapshotStatus;
 
 /// Minimum delay between two snapshots to one member. Without it, a member that rejects snapshots
@@ -113,8 +114,8 @@ impl DeliveryAttempt {
     }
 }
 
-fn lock(completions: &Completions) -> std::sync::MutexGuard<'_, Vec<(MemberId, SnapshotStatus)>> {
-    completions.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(completions: &Completions) -> MutexGuard<'_, Vec<(MemberId, SnapshotStatus)>> {
+    completions.lock()
 }
 
 /// Builds a snapshot message addressed to member `id`.

@@ -3,13 +3,14 @@
 //! Keys are only ever added, because a backup can be restored to a point before a rotation.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::{fs, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use novacron_atomic_file::Fsync;
 use novacron_protocol::identity::secret::SymmetricKey;
+use parking_lot::Mutex;
 
 use super::error::KeyringError;
 use crate::config::Config;
@@ -38,7 +39,7 @@ impl KeyFile {
 
     /// Durably appends those of `new` that the file lacks. A file that has all may be read-only.
     pub(super) fn add(&self, mut new: Vec<SymmetricKey>) -> Result<(), KeyringError> {
-        let _writing = self.writing.lock().expect("no panics under this lock");
+        let _writing = self.writing.lock();
         let mut keys = self.read()?;
         new.retain(|key| !keys.contains(key));
         if new.is_empty() {

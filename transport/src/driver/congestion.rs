@@ -9,12 +9,13 @@
 //! queued. The driver therefore never leaves data queued in quinn-proto.
 
 use std::any::Any;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::Bitrate;
 use novacron_transport_core::acp::{Acp, LossSeverity};
+use parking_lot::{Mutex, MutexGuard};
 use quinn_proto::RttEstimator;
 use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics};
 
@@ -168,7 +169,7 @@ impl PathCongestion {
     /// Reports the latest ACK to the congestion controller, together with `clock`, the peer's
     /// timestamp from the same packet.
     pub(super) fn handle_clock(&self, clock: Duration) {
-        self.lock_without_flush().flush_ack(Some(clock));
+        self.state.lock().flush_ack(Some(clock));
     }
 
     /// Records that ack-eliciting packets were sent.
@@ -225,13 +226,9 @@ impl PathCongestion {
     }
 
     fn lock(&self) -> MutexGuard<'_, CongestionState> {
-        let mut state = self.lock_without_flush();
+        let mut state = self.state.lock();
         state.flush_ack(None);
         state
-    }
-
-    fn lock_without_flush(&self) -> MutexGuard<'_, CongestionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

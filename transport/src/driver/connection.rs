@@ -13,8 +13,8 @@ use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use novacron_transport_core::ass::{Ass, SchedulerPolicy};
 use novacron_transport_core::fallback::{Fallback, PacketTransport};
 use novacron_transport_core::hedge::Hedge;
 use novacron_transport_core::outage::OutageProbe;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
 use quinn_proto::{ConnectionHandle, EndpointEvent, Event, StreamEvent, Transmit};
 use tokio::runtime;
@@ -162,7 +163,7 @@ impl ConnectionNotifiers {
 
 impl ConnectionShared {
     pub(super) fn lock(&self) -> MutexGuard<'_, ConnectionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Applies `change` to the locked connection state and wakes the connection's driver task.

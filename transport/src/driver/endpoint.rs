@@ -8,12 +8,13 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use novacron_protocol::ObjectId;
 use novacron_transport_core::fallback::PacketTransport;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::{ClientConfig, ConnectError, ConnectionError, EndpointConfig, ServerConfig, VarInt};
 use quinn_proto::{
     ConnectionEvent, ConnectionHandle, DatagramEvent, EcnCodepoint, EndpointEvent, Transmit,
@@ -289,7 +290,7 @@ impl Drop for Incoming {
 
 impl EndpointShared {
     fn lock(&self) -> MutexGuard<'_, EndpointState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Resolves when all handles and connections have been dropped.

@@ -7,12 +7,12 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::ObjectId;
 use novacron_protocol::limits::{DRILL_DELAY_MAX, DRILL_DURATION_MAX};
 use novacron_protocol::wire::fault::PacketFault;
+use parking_lot::{Mutex, MutexGuard};
 use quinn_proto::Transmit;
 use tokio::sync::Notify;
 
@@ -88,7 +88,7 @@ impl FaultInjector {
     pub(crate) fn start(&self, starts: Instant, mut fault: PacketFault) {
         fault.delay = fault.delay.min(DRILL_DELAY_MAX);
         let ends = starts + Duration::from(fault.duration.min(DRILL_DURATION_MAX));
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let end_datagram = end_datagram(fault.drill);
         state.fault = Some(TimedFault { fault, starts, ends, end_datagram });
         self.is_set.store(true, Ordering::Relaxed);
@@ -105,7 +105,7 @@ impl FaultInjector {
 
     /// Ends the current fault if `datagram` is its [`end_datagram`].
     pub(crate) fn end_if_named(&self, datagram: &[u8]) {
-        if let Some(ended) = self.lock().fault.take_if(|it| it.end_datagram == datagram) {
+        if let Some(ended) = self.state.lock().fault.take_if(|it| it.end_datagram == datagram) {
             tracing::warn!(drill = %ended.fault.drill, "fault ended on request");
         }
     }
@@ -146,24 +146,20 @@ impl FaultInjector {
 
     /// Waits until the oldest delayed burst is due, and returns it.
     pub(super) async fn next_delayed(&self) -> DelayedBurst {
-        let burst = wait_for(&self.queued, || self.lock().delayed.pop_front()).await;
+        let burst = wait_for(&self.queued, || self.state.lock().delayed.pop_front()).await;
         tokio::time::sleep_until(burst.due.into()).await;
-        self.lock().delayed_bytes -= burst.bytes.len();
+        self.state.lock().delayed_bytes -= burst.bytes.len();
         burst
     }
 
     /// Locks the state, after removing an expired fault.
     fn current(&self, now: Instant) -> MutexGuard<'_, InjectorState> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(expired) = state.fault.take_if(|it| now >= it.ends) {
             tracing::warn!(drill = %expired.fault.drill, "fault expired");
         }
         self.is_set.store(state.fault.is_some(), Ordering::Relaxed);
         state
-    }
-
-    fn lock(&self) -> MutexGuard<'_, InjectorState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,10 +9,11 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
+use parking_lot::RwLock;
 use quinn_proto::{Side, Transmit};
 
 use super::fault::{FaultInjector, RemoteAddress};
@@ -130,7 +131,7 @@ impl PacketRouter {
         if self.count.load(Ordering::Acquire) == 0 {
             return None;
         }
-        self.tunnels.read().unwrap_or_else(PoisonError::into_inner).get(&addr).cloned()
+        self.tunnels.read().get(&addr).cloned()
     }
 
     /// Returns the real TCP peer address if `addr` identifies a tunnel. Other addresses are
@@ -141,7 +142,7 @@ impl PacketRouter {
 
     /// Packets to `addr` go through a tunnel from now on.
     pub(super) fn add_tunnel(&self, addr: SocketAddr, tunnel: Arc<Tunnel>) {
-        let mut tunnels = self.tunnels.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tunnels = self.tunnels.write();
         if let Some(old) = tunnels.insert(addr, tunnel) {
             old.close();
         }
@@ -151,7 +152,7 @@ impl PacketRouter {
     /// Closes `tunnel`. Packets to `addr` use UDP again, unless `addr` already has a newer tunnel.
     pub(super) fn remove_tunnel(&self, addr: SocketAddr, tunnel: &Arc<Tunnel>) {
         tunnel.close();
-        let mut tunnels = self.tunnels.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tunnels = self.tunnels.write();
         if tunnels.get(&addr).is_some_and(|current| Arc::ptr_eq(current, tunnel)) {
             tunnels.remove(&addr);
         }

@@ -14,10 +14,10 @@
 use std::io::{self, IoSlice, Write as _};
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -120,7 +120,7 @@ impl Tunnel {
     /// Returns `WouldBlock` if the send queue is full. If the tunnel is closed, drops the packets
     /// and returns `Ok`.
     pub(super) fn try_send(&self, packets: &[u8], segment_bytes: usize) -> io::Result<()> {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.closed {
             return Ok(());
         }
@@ -141,7 +141,7 @@ impl Tunnel {
     }
 
     pub(super) fn close(&self) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         queue.closed = true;
         queue.direct = None;
         drop(queue);
@@ -160,7 +160,7 @@ impl Tunnel {
             TunnelStream::Tls(stream) => self.run_on(stream, arrived).await,
             TunnelStream::Plain(stream) => {
                 let direct = stream.as_fd().try_clone_to_owned()?;
-                self.lock().direct = Some(direct.into());
+                self.queue.lock().direct = Some(direct.into());
                 self.run_on(stream, arrived).await
             }
         }
@@ -185,7 +185,7 @@ impl Tunnel {
             self.filled.notified().await;
             loop {
                 let waiting: Bytes = {
-                    let mut queue = self.lock();
+                    let mut queue = self.queue.lock();
                     if queue.closed {
                         return Ok(());
                     }
@@ -226,12 +226,8 @@ impl Tunnel {
     }
 
     fn has_space(&self) -> bool {
-        let queue = self.lock();
+        let queue = self.queue.lock();
         queue.closed || queue.bytes.len() < self.mode.queue_bytes_max()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, TunnelQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -308,7 +304,7 @@ mod tests {
             for packet in &packets {
                 tunnel.try_send(packet, packet.len()).unwrap();
             }
-            let sent = tunnel.lock().bytes.split().freeze();
+            let sent = tunnel.queue.lock().bytes.split().freeze();
             let (mut buffer, mut arrived) = (BytesMut::new(), Vec::new());
             for piece in sent.chunks(cut) {
                 buffer.extend_from_slice(piece);
@@ -374,7 +370,7 @@ mod tests {
         tunnel.try_send(&burst, 1_200).unwrap();
         let refused = tunnel.try_send(&burst, 1_200).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
-        tunnel.lock().bytes.clear();
+        tunnel.queue.lock().bytes.clear();
         tunnel.try_send(&burst, 1_200).unwrap();
     }
 }

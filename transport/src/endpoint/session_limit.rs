@@ -1,10 +1,11 @@
 //! Limits the number of inbound sessions per authenticated peer.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use novacron_protocol::ClusterId;
 use novacron_protocol::wire::hello::Peer;
+use parking_lot::Mutex;
 
 use crate::close::CloseReason;
 use crate::pki::certificate::PeerCertificate;
@@ -33,7 +34,7 @@ impl SessionLimiter {
         connection: &Arc<PeerConnection>,
         sessions_max: usize,
     ) {
-        let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_peer = self.by_peer.lock();
         let sessions = by_peer.entry((theirs.cluster, theirs.peer)).or_default();
         sessions.push_back(Arc::downgrade(connection));
         sessions.retain(is_live);

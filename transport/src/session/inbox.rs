@@ -4,12 +4,13 @@
 //! that class only. The most urgent class is delivered first.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use novacron_protocol::limits::CLASS_QUEUE_MESSAGES;
 use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::class::QueuePolicy;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::SessionError;
@@ -93,7 +94,7 @@ impl Inbox {
     }
 
     fn try_push(&self, class: TrafficClass, frame: &Bytes) -> bool {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         let queue = &mut queues[class as usize];
         if queue.is_full(class) {
             return false;
@@ -104,7 +105,7 @@ impl Inbox {
     }
 
     fn take(&self, wanted: &[TrafficClass]) -> Option<(TrafficClass, Bytes)> {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         let waiting = wanted.iter().copied().filter(|c| !queues[*c as usize].frames.is_empty());
         let class = QueuePolicy.next(waiting)?;
         let queue = &mut queues[class as usize];

@@ -4,7 +4,7 @@
 //! the caller writes directly to the stream; otherwise a background task writes the queued messages
 //! in order. A blocked class does not delay other classes.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::class::QueuePolicy;
 use novacron_transport_core::header::StreamHeader;
 use novacron_transport_core::hedge::COPY_BYTES_MAX;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::SessionError;
@@ -90,7 +91,7 @@ impl Outbox {
             },
             error = self.connection.closed() => return Err(error),
         };
-        let mut sender = queue.sender.lock();
+        let mut sender = queue.sender.state.lock();
         if !queue.sender.write_now(&mut sender, &frame, None)? {
             sender.waiting += 1;
             slot.send(QueuedFrame { frame, capacity, due: None }.into());
@@ -106,7 +107,7 @@ impl Outbox {
         due: Option<Instant>,
     ) -> Result<(), SessionError> {
         let queue = self.queue(class)?;
-        let mut sender = queue.sender.lock();
+        let mut sender = queue.sender.state.lock();
         if queue.sender.write_now(&mut sender, &frame, due)? {
             return Ok(());
         }
@@ -141,10 +142,6 @@ impl Outbox {
 }
 
 impl ClassSender {
-    fn lock(&self) -> MutexGuard<'_, ClassSenderState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Tries to write `frame` straight to the QUIC stream. Returns `false` if the stream is
     /// unavailable or full, or if earlier messages are still waiting.
     fn write_now(
@@ -168,16 +165,16 @@ impl ClassSender {
     async fn write_queued(self: Arc<Self>, mut frames_rx: mpsc::Receiver<Box<QueuedFrame>>) {
         let write_all = async {
             let stream = self.open().await?;
-            self.lock().stream = Some(stream);
+            self.state.lock().stream = Some(stream);
             while let Some(queued) = frames_rx.recv().await {
                 let QueuedFrame { frame, capacity, due } = *queued;
                 // Only this task takes the stream out of the shared state, so `take` always returns
                 // `Some` here.
-                let Some(mut stream) = self.lock().stream.take() else { break };
+                let Some(mut stream) = self.state.lock().stream.take() else { break };
                 stream.writer.write_by(frame.clone(), due).await?;
                 self.handle_written(&mut stream, &frame);
                 drop(capacity);
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 state.stream = Some(stream);
                 state.waiting -= 1;
             }

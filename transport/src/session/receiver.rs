@@ -1,7 +1,7 @@
 //! Accepts the peer's streams and dispatches their messages, calls and certificate updates.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::encoding::codec;
@@ -10,6 +10,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallRequest;
 use novacron_protocol::wire::hello::CertificateUpdate;
 use novacron_transport_core::header::StreamHeader;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::connection::PeerConnection;
@@ -84,7 +85,7 @@ impl SessionReceiver {
     }
 
     async fn messages(&self, class: TrafficClass, stream: RecvStream) {
-        let first = self.opened.lock().unwrap_or_else(PoisonError::into_inner).insert(class);
+        let first = self.opened.lock().insert(class);
         if !first {
             self.connection.protocol_violation(format_args!("a second {class} stream"));
             return;

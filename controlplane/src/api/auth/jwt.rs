@@ -3,13 +3,13 @@
 mod provider;
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::identity::login::{ACCESS_TOKEN_TTL, AccessTokenKey};
 use novacron_protocol::{ClusterId, Digest, ObjectId, Timestamp, UserId};
+use parking_lot::RwLock;
 use ring::rand::SystemRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde::{Deserialize, Serialize};
@@ -120,15 +120,14 @@ impl AccessTokenVerifier {
             return Err(AccessTokenError::Malformed);
         }
         let digest = Digest::of(text.as_bytes()).0;
-        let cached =
-            self.by_digest.read().unwrap_or_else(PoisonError::into_inner).get(&digest).copied();
+        let cached = self.by_digest.read().get(&digest).copied();
         let token = cached.map_or_else(|| decode(state, text, now), Ok)?;
         if token.expires_at <= now {
             return Err(AccessTokenError::Expired);
         }
         state.access_token_keys().public(token.key, now).ok_or(AccessTokenError::UnknownKey)?;
         if cached.is_none() {
-            let mut cache = self.by_digest.write().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = self.by_digest.write();
             if cache.len() >= CACHED_TOKENS_MAX {
                 cache.clear();
             }

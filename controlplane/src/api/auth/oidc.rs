@@ -8,7 +8,7 @@ mod claims;
 mod discovery;
 mod error;
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 pub(crate) use claims::OidcUser;
@@ -25,6 +25,7 @@ use oauth2::{
     Scope, StandardDeviceAuthorizationResponse, StandardRevocableToken, StandardTokenResponse,
     SyncHttpClient, TokenResponse as _,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -249,7 +250,7 @@ impl OidcProvider {
 
     /// Returns metadata that is at most `age_max` old. Concurrent callers share one fetch.
     fn metadata(&self, age_max: Duration) -> Result<Arc<ProviderMetadata>, OidcError> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         cache.take_if(|cached| !cached.is_fresh(self.clock.now(), age_max));
         let cached = cache.get_or_insert_with(|| {
             let result = discovery::discover(&self.http, &self.config.issuer);

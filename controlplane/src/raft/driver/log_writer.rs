@@ -5,12 +5,13 @@
 //! fail. The simulator uses no thread and calls [`LogWriter::run_jobs`] itself.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::LogIndex;
 use novacron_protocol::wire::raft::SnapshotMeta;
+use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb;
 use tokio::sync::mpsc::Sender;
 
@@ -188,5 +189,5 @@ impl WriterShared {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

@@ -9,7 +9,7 @@
 //!        ──InstallSnapshot, from there──> verified ──> Raft
 //! ```
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -18,6 +18,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{Body, Session, SessionError};
+use parking_lot::Mutex;
 use tokio::runtime::Handle as Runtime;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -120,7 +121,7 @@ impl SnapshotReceiver {
     /// Returns the byte offset at which an interrupted Raft snapshot transfer can resume. `digest`
     /// identifies the snapshot. Returns 0 if no part of that snapshot is stored.
     pub fn len_of(&self, digest: Digest) -> u64 {
-        let part = self.part();
+        let part = self.0.lock();
         let part = part.as_ref().filter(|part| part.digest == digest);
         part.map_or(0, |part| part.state.len() as u64)
     }
@@ -148,7 +149,7 @@ impl SnapshotReceiver {
     /// Starts or resumes receiving the snapshot with `digest` at byte offset `from`. Discards any
     /// other partly received snapshot.
     fn begin(&self, digest: Digest, from: u64) -> Result<InboundTransfer, SessionError> {
-        let part = self.part().take().filter(|part| part.digest == digest);
+        let part = self.0.lock().take().filter(|part| part.digest == digest);
         let mut state = part.map_or_else(BytesMut::new, |part| part.state);
         if from > state.len() as u64 {
             return Err(bad("cannot resume the snapshot: the partial download was discarded"));
@@ -158,14 +159,10 @@ impl SnapshotReceiver {
         Ok(InboundTransfer { receiver: self.clone(), part })
     }
 
-    fn part(&self) -> MutexGuard<'_, Option<PartialSnapshot>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Discards the partly received snapshot whose transfer was interrupted at `stopped_at`. Has no
     /// effect if that transfer has since resumed.
     fn expire(&self, stopped_at: Instant) {
-        self.part().take_if(|part| part.stopped_at == stopped_at);
+        self.0.lock().take_if(|part| part.stopped_at == stopped_at);
     }
 }
 
@@ -196,7 +193,7 @@ impl Drop for InboundTransfer {
         let Some(mut part) = self.part.take() else { return };
         let stopped_at = Instant::now();
         part.stopped_at = stopped_at;
-        *self.receiver.part() = Some(part);
+        *self.receiver.0.lock() = Some(part);
         if let Ok(runtime) = Runtime::try_current() {
             let receiver = self.receiver.clone();
             runtime.spawn(async move {

@@ -5,9 +5,11 @@
 //! is ready, the writer creates one itself.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
+
+use parking_lot::Mutex;
 
 use super::record::LogPosition;
 use super::sector::SECTOR_BYTES;
@@ -81,7 +83,7 @@ impl SparePool {
 
     /// Returns the name of a preallocated segment file, creating one if none is ready.
     pub(super) fn take(&self) -> io::Result<String> {
-        let ready = self.allocator.ready().names.pop();
+        let ready = self.allocator.ready.lock().names.pop();
         ready.map_or_else(|| self.allocator.make(), Ok)
     }
 
@@ -137,11 +139,11 @@ impl SpareAllocator {
     /// preallocated file is ready, the WAL writer creates one itself and reports any error.
     fn work(&self, job: SpareJob) {
         let done = match job {
-            SpareJob::Prepare if !self.ready().names.is_empty() => Ok(()),
+            SpareJob::Prepare if !self.ready.lock().names.is_empty() => Ok(()),
             SpareJob::Prepare => self.make().map(|name| self.offer(name)),
-            SpareJob::Retire(_) if self.ready().is_stuck => Ok(()),
+            SpareJob::Retire(_) if self.ready.lock().is_stuck => Ok(()),
             SpareJob::Retire(segment) => self.retire(segment).inspect_err(|_| {
-                self.ready().is_stuck = true;
+                self.ready.lock().is_stuck = true;
             }),
             SpareJob::RemoveSnapshots(position) => {
                 return SnapshotFiles::new(Arc::clone(&self.disk)).remove_older(position);
@@ -170,7 +172,7 @@ impl SpareAllocator {
     /// but not a newer one, and recovery would treat that gap as corruption.
     fn retire(&self, segment: FullSegment) -> io::Result<()> {
         let name = segment_name(segment.sequence);
-        if segment.sectors == self.sectors && self.ready().names.len() < SPARES_MAX {
+        if segment.sectors == self.sectors && self.ready.lock().names.len() < SPARES_MAX {
             let spare = self.fresh_name();
             self.disk.rename(&name, &spare)?;
             self.disk.sync_dir()?;
@@ -182,16 +184,12 @@ impl SpareAllocator {
     }
 
     fn offer(&self, name: String) {
-        self.ready().names.push(name);
+        self.ready.lock().names.push(name);
     }
 
     fn fresh_name(&self) -> String {
-        let mut ready = self.ready();
+        let mut ready = self.ready.lock();
         ready.made += 1;
         format!("{PREFIX}{}", ready.made)
-    }
-
-    fn ready(&self) -> std::sync::MutexGuard<'_, ReadySpares> {
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use novacron_protocol::Bitrate;
 use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::fallback::PacketTransport;
 use novacron_transport_core::pba::TypicalBandwidth;
+use parking_lot::Mutex;
 use quinn::{ConnectionError, Dir, Side, StreamId, VarInt};
 use quinn_proto::ConnectionHandle;
 use quinn_proto::crypto::ExportKeyingMaterialError;

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -48,7 +49,7 @@ impl TunnelCounts {
     /// limit is reached.
     fn admit(&self, from: SocketAddr, permit: OwnedSemaphorePermit) -> Option<TunnelSlot> {
         let network = network(from.ip());
-        let mut counts = self.lock();
+        let mut counts = self.0.lock();
         let count = counts.entry(network).or_default();
         if *count >= TUNNELS_PER_NETWORK_MAX {
             return None;
@@ -57,15 +58,11 @@ impl TunnelCounts {
         drop(counts);
         Some(TunnelSlot { counts: self.clone(), network, _permit: permit })
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for TunnelSlot {
     fn drop(&mut self) {
-        let mut counts = self.counts.lock();
+        let mut counts = self.counts.0.lock();
         if let Some(count) = counts.get_mut(&self.network) {
             *count -= 1;
             if *count == 0 {
@@ -186,6 +183,6 @@ mod tests {
         held.pop();
         connect("[2001:db8::ffff]:1").expect("a slot was freed");
         held.clear();
-        assert_eq!(counts.lock().len(), 0);
+        assert_eq!(counts.0.lock().len(), 0);
     }
 }

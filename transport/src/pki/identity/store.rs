@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use novacron_protocol::ClusterId;
 use novacron_protocol::identity::pki::{TrustBundle, TrustStatus};
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -48,7 +49,7 @@ impl IdentityStore {
     /// # Errors
     /// [`IdentityError::Unusable`] if it is for a different peer or from an unknown CA.
     pub fn replace(&self, identity: Identity) -> Result<Arc<Identity>, IdentityError> {
-        let _progress = self.progress();
+        let _progress = self.progress.lock();
         let old = self.current();
         if identity.peer() != old.peer() || identity.cluster() != old.cluster() {
             return Err(IdentityError::Unusable(format!(
@@ -71,7 +72,7 @@ impl IdentityStore {
     /// # Errors
     /// [`IdentityError::Unusable`] if the bundle is invalid or lacks this node's issuer.
     pub fn set_trust(&self, trust: &TrustBundle) -> Result<(), IdentityError> {
-        let _progress = self.progress();
+        let _progress = self.progress.lock();
         let old = self.current();
         if trust.epoch >= old.trust.epoch && *trust != old.trust {
             let mut identity = old.with_trust(trust.clone())?;
@@ -86,7 +87,7 @@ impl IdentityStore {
     /// # Errors
     /// As for [`Identity::save`].
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         let identity = self.current();
         identity.save(dir)?;
         progress.saved = identity.trust_status();
@@ -95,19 +96,20 @@ impl IdentityStore {
 
     /// Returns the status of the identity that this node would load after a crash.
     pub fn saved_status(&self) -> TrustStatus {
-        self.progress().saved
+        self.progress.lock().saved
     }
 
     /// Returns whether this node needs a new certificate because of a CA rotation.
     pub fn needs_reissue(&self) -> bool {
         let own = self.current();
-        own.issuer < own.trust.issuing_generation() || self.progress().refused == Some(own.serial())
+        own.issuer < own.trust.issuing_generation()
+            || self.progress.lock().refused == Some(own.serial())
     }
 
     /// Records that a member with a newer CA refused the certificate `serial`, and wakes the
     /// renewal task.
     pub(crate) fn handle_refused(&self, serial: Serial) {
-        if self.progress().refused.replace(serial) != Some(serial) {
+        if self.progress.lock().refused.replace(serial) != Some(serial) {
             self.current.send_modify(|_| ());
         }
     }
@@ -124,10 +126,6 @@ impl IdentityStore {
         let bundle = self.foreign.borrow().get(&cluster).cloned();
         let bundle = bundle.ok_or(CertificateError::NotSigned)?;
         trust::verify(&bundle, cluster, leaf, cross_certificates, role)
-    }
-
-    fn progress(&self) -> MutexGuard<'_, RotationProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Watches the identity for renewals and new trust bundles.
