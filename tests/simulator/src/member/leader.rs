@@ -11,7 +11,7 @@ use novacron_controlplane_core::controllers::alert::AlertEvaluator;
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
-use novacron_controlplane_core::controllers::upgrade;
+use novacron_controlplane_core::controllers::{rebalance, upgrade};
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
@@ -163,6 +163,9 @@ impl LeaderTerm {
         commands.extend(newer.map(|to| ClusterCommand::Upgrade { to }.into()));
         if peers.runs_scheduling {
             commands.extend(self.scheduling.reconcile(now, at, &state));
+        } else {
+            // No new plan starts, but the operation of the last one must end.
+            commands.extend(rebalance::advance(&state, at));
         }
         if now >= self.evaluate_alerts_at {
             self.evaluate_alerts_at = now + ALERT_INTERVAL;
