@@ -20,7 +20,7 @@ fn limits(length: Duration) -> CaseLimits {
 #[test]
 fn fixed_seeds_keep_all_invariants() {
     let (mut failed, mut migrations, mut instances) = (Vec::new(), 0, 0);
-    run_seeds(0, 6, &limits(LENGTH), |(case, result)| {
+    run_seeds(0, 14, &limits(LENGTH), |(case, result)| {
         migrations += result.as_ref().map_or(0, |summary| summary.migrations);
         instances += result.as_ref().map_or(0, |summary| summary.instances);
         failed.extend(result.err().map(|failure| format!("{case}\n  {}", failure.violation)));
