@@ -14,6 +14,7 @@ pub fn system_roots() -> Vec<Certificate<'static>> {
 
 /// Configures a client that trusts only `roots`, and returns every response whatever its status. It
 /// uses no proxy and follows no redirect, because either could receive its credentials.
+#[allow(deprecated, reason = "all NovaCron programs use ring")]
 pub fn config(roots: &[Certificate<'static>]) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::new_with_certs(roots))
