@@ -13,6 +13,13 @@ import { Decoder } from "cbor-x";
 
 const GOLDEN = /^(protocol|controlplane\/core)\/tests\/it\/snapshots\/it__golden__.*\.snap$/;
 const OPENAPI = "docs/openapi.json";
+/** Golden files of the messages between daemons. */
+const MESSAGES = /^protocol\/.*__(agent|call|envelopes|hello|join|member|telemetry)\.snap$/;
+/** Keywords of JSON Schema that limit the values of a field, as opposed to its presence or type. */
+const CONSTRAINT = /^((min|max)(imum|Length|Items|Properties)|pattern|format|uniqueItems|propertyNames|additionalProperties|not)$/;
+
+/** The upgrade from 0.2 stops all daemons, and that release's schemas omit bounds that its server enforces. */
+const isFirstRelease = (document) => document.info.version.startsWith("0.2.");
 
 /** Decodes `bytes` if they are exactly one CBOR map. */
 function cborMap(bytes) {
@@ -90,7 +97,7 @@ export function goldenBreaks(oldText, newText) {
 }
 
 /** Applies the policy where it differs from the classification of api-smart-diff. */
-function isBreaking({ action, path, type, before, after }) {
+function isBreaking({ action, path, type, before, after }, mayStateBounds) {
   // A change to a shared schema is reported again for each operation that uses it.
   if (path[0] !== "paths") return false;
   const parent = path.at(-2);
@@ -101,21 +108,40 @@ function isBreaking({ action, path, type, before, after }) {
     const [sent, accepted] = isResponse ? [after, before] : [before, after];
     return [sent].flat().some((name) => ![accepted].flat().includes(name));
   }
+  if (CONSTRAINT.test(path.at(-1)) && parent !== "properties") {
+    // Clients must tolerate unknown values in a response. A request without a constraint accepts more.
+    if (isResponse || action === "remove" || mayStateBounds) return false;
+  }
+  // A schema that had no type gains the one that the server has always required.
+  if (mayStateBounds && action === "add" && path.at(-1) === "type" && parent !== "properties") return false;
   if (action === "add" && path[3] === "parameters" && path.length <= 5) return [after].flat().some((added) => added.required);
   // Clients must accept new enum values and variants, but not a new null.
   if (action === "add" && isResponse && ["enum", "oneOf"].includes(parent)) return after?.type === "null";
   return type === "breaking";
 }
 
+/** Rewrites each choice between null and a named scalar as a list of types, so that both spellings compare equal. */
+function normalized(document) {
+  return JSON.parse(JSON.stringify(document), (_, schema) => {
+    const [first, second] = schema?.oneOf?.length === 2 ? schema.oneOf : [];
+    const named = first?.type === "null" && document.components.schemas[second.$ref?.split("/").at(-1)];
+    if (!["string", "integer", "number", "boolean"].includes(named?.type)) return schema;
+    const { oneOf, ...rest } = schema;
+    return { ...rest, ...named, type: [named.type, "null"] };
+  });
+}
+
 /** Returns the changes between two OpenAPI documents that break existing clients. */
 export function apiBreaks(old, now) {
-  const { diffs } = apiCompare(old, now);
-  return diffs.filter(isBreaking).map((diff) => `${diff.action} ${diff.path.join(" ")}`);
+  const { diffs } = apiCompare(normalized(old), normalized(now));
+  return diffs.filter((diff) => isBreaking(diff, isFirstRelease(old))).map((diff) => `${diff.action} ${diff.path.join(" ")}`);
 }
 
 function main(revision) {
   const git = (...words) => execFileSync("git", words, { encoding: "utf8", maxBuffer: 1 << 28 });
-  const golden = git("ls-tree", "-r", "--name-only", revision).split("\n").filter((path) => GOLDEN.test(path));
+  const upgradeRolls = !isFirstRelease(JSON.parse(git("show", `${revision}:${OPENAPI}`)));
+  const files = git("ls-tree", "-r", "--name-only", revision).split("\n");
+  const golden = files.filter((path) => GOLDEN.test(path) && (upgradeRolls || !MESSAGES.test(path)));
   if (golden.length === 0) throw new Error(`${revision} has no golden files`);
   const breaks = [...golden, OPENAPI].flatMap((path) => {
     if (!existsSync(path)) return [`${path} was removed`];

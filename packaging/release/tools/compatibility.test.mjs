@@ -31,7 +31,7 @@ test("the Raft snapshot keeps its field names", () => {
 });
 
 /** A document in the style of docs/openapi.json, after `edit` has changed it. */
-function api(edit = () => {}) {
+function api(edit = () => {}, version = "0.3.0") {
   const ref = (name) => ({ $ref: `#/components/schemas/${name}` });
   const json = (name) => ({ content: { "application/json": { schema: ref(name) } } });
   const object = () => ({
@@ -42,11 +42,14 @@ function api(edit = () => {}) {
   const variant = (kind) => ({ type: "object", required: ["kind"], properties: { kind: { type: "string", enum: [kind] } } });
   const [input, view, nested] = [object(), object(), object()];
   input.properties.nested = { oneOf: [{ type: "null" }, ref("Nested")] };
+  input.properties.mac = { oneOf: [{ type: "null" }, ref("Mac")] };
+  input.properties.count = { type: "integer", maximum: 9, not: { const: 4 } };
   view.properties.event = { oneOf: [variant("started"), variant("stopped")] };
   const post = { requestBody: json("Input"), responses: { 200: { description: "", ...json("View") } } };
   const paths = { "/vms": { post }, "/hosts": { get: { responses: { 204: { description: "" } } } } };
   edit({ input, view, nested, paths, post, variant });
-  return { openapi: "3.1.0", paths, components: { schemas: { Input: input, View: view, Nested: nested } } };
+  const schemas = { Input: input, View: view, Nested: nested, Mac: { type: "string" } };
+  return { openapi: "3.1.0", info: { version }, paths, components: { schemas } };
 }
 
 const addRequired = (schema) => {
@@ -60,6 +63,8 @@ const COMPATIBLE = {
   "a new optional request field": ({ input }) => (input.properties.extra = { type: "string" }),
   "a new request value": ({ input }) => input.properties.mode.enum.push("c"),
   "a request field that becomes nullable": ({ input }) => (input.properties.name.type = ["string", "null"]),
+  "another spelling of a nullable field": ({ input }) => (input.properties.mac = { type: ["string", "null"] }),
+  "a removed constraint on a request": ({ input }) => delete input.properties.count.not,
   "a new response field": ({ view }) => addRequired(view),
   "a new response value": ({ view }) => view.properties.mode.enum.push("c"),
   "a new response variant": ({ view, variant }) => view.properties.event.oneOf.push(variant("paused")),
@@ -76,6 +81,7 @@ const BREAKING = {
   "a response field that becomes nullable": ({ view }) => (view.properties.name.type = ["string", "null"]),
   "a changed status": ({ post }) => (post.responses = { 201: post.responses[200] }),
   "a request field that is no longer nullable": ({ input }) => (input.properties.note.type = "string"),
+  "a tighter bound on a request": ({ input }) => (input.properties.count.maximum = 5),
   "a changed type": ({ view }) => (view.properties.name.type = "integer"),
 };
 for (const [name, edit] of Object.entries(COMPATIBLE)) {
@@ -83,4 +89,8 @@ for (const [name, edit] of Object.entries(COMPATIBLE)) {
 }
 for (const [name, edit] of Object.entries(BREAKING)) {
   test(`${name} breaks clients`, () => assert.notDeepEqual(apiBreaks(api(), api(edit)), []));
+  test(`${name}, since release 0.2`, () => {
+    const breaks = apiBreaks(api(undefined, "0.2.0"), api(edit));
+    assert.equal(breaks.length === 0, name === "a tighter bound on a request");
+  });
 }
