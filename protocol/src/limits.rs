@@ -346,8 +346,9 @@ pub const GUEST_ADDRESSES_MAX: usize = 32;
 pub const VM_ADDRESSES_MAX: usize = 8;
 /// Maximum size in bytes of one part of a file that is copied to or from a guest.
 pub const GUEST_CHUNK_BYTES_MAX: usize = 256 << 10;
-/// Maximum size in bytes of a guest command's standard input.
-pub const GUEST_STDIN_BYTES_MAX: usize = 64 << 10;
+/// Maximum size in bytes of a guest command's standard input: 64 KiB, rounded up to whole groups of
+/// base64 so that a limit on the encoded text is exact.
+pub const GUEST_STDIN_BYTES_MAX: usize = (64_usize << 10).next_multiple_of(3);
 /// Maximum total size in bytes of a guest command's arguments, which share an RPC with its input.
 pub const GUEST_ARGS_BYTES_MAX: usize = 12 << 10;
 /// A guest command's standard output and standard error are each truncated to this many bytes.

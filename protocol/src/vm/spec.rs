@@ -103,6 +103,7 @@ sparse_struct! {
         pub scsi_controller: ScsiController,
         /// Devices to boot from. Defaults to `disk`, then `cdrom`. Ignored for a kernel image.
         #[serde(default = "disk_then_cdrom")]
+        #[schema(value_type = std::collections::BTreeSet<BootDevice>)]
         pub boot_order: Vec<BootDevice>,
         /// After a host boot, VMs with lower numbers start first. VMs without one start at once.
         #[serde(default)]

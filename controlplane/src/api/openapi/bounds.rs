@@ -160,7 +160,8 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
 /// Client generators ignore keywords next to a `$ref`.
 fn inlined(schema: &Value, schemas: &Value) -> Value {
     let is_nullable = schema["oneOf"][0]["type"] == "null";
-    let reference = if is_nullable { &schema["oneOf"][1] } else { schema };
+    // utoipa also wraps a reference in a `oneOf` to give it a default.
+    let reference = schema.get("oneOf").map_or(schema, |choices| &choices[usize::from(is_nullable)]);
     let Some((_, name)) = reference["$ref"].as_str().and_then(|it| it.rsplit_once('/')) else {
         return schema.clone();
     };
@@ -168,8 +169,10 @@ fn inlined(schema: &Value, schemas: &Value) -> Value {
     if is_nullable {
         target["type"] = json!([target["type"], "null"]);
     }
-    if let Some(description) = reference.get("description") {
-        target["description"] = description.clone();
+    for (keyword, source) in [("description", reference), ("default", schema)] {
+        if let Some(value) = source.get(keyword) {
+            target[keyword] = value.clone();
+        }
     }
     target
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::limits::{GUEST_CHUNK_BYTES_MAX, GUEST_STDIN_BYTES_MAX};
+use novacron_protocol::limits::GUEST_CHUNK_BYTES_MAX;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::guest::Guest;
 use novacron_tests::lab::{Lab, binaries, process, testing};
@@ -39,7 +39,7 @@ fn guest_agent_runs_programs_copies_files_and_sets_the_clock() -> Result<()> {
         copy_files(lab, &fleet)?;
 
         let input = lab.dir().join("input");
-        fs::write(&input, vec![7; GUEST_STDIN_BYTES_MAX])?;
+        fs::write(&input, vec![7; 64 << 10])?;
         let mut count = fleet.cli.command(&["vm", "exec", VM, "--stdin", "--", "wc", "-c"]);
         assert_eq!(count.stdin(fs::File::open(input)?).output()?.stdout, b"65536\n");
 
