@@ -1,9 +1,14 @@
 //! Dependencies and shared state of the API.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use novacron_api::resource::KindInfo;
+use novacron_protocol::HostId;
 use novacron_protocol::limits::{CONSOLES_PER_MEMBER_MAX, IMPORTS_PER_MEMBER_MAX};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::hello::Peer;
 use novacron_transport::Endpoint;
 use tokio::sync::Semaphore;
 
@@ -53,31 +58,16 @@ pub struct ApiContext {
 }
 
 /// State shared by all request handlers.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub(crate) struct Api {
-    pub(crate) cluster: ClusterHandle,
-    pub(crate) peers: PeerSessions,
-    pub(crate) federation: Federation,
-    pub(crate) tasks: LeaderTasks,
-    pub(crate) keyring: Keyring,
-    pub(crate) blobs: BlobStore,
-    pub(crate) telemetry: Telemetry,
-    pub(crate) queries: QueryService,
-    pub(crate) exporter: Exporter,
-    pub(crate) spans: SpanForwarder,
-    pub(crate) auditor: Auditor,
-    pub(crate) audit: AuditArchive,
-    pub(crate) clock: Clock,
-    pub(crate) oidc: Option<Arc<OidcProvider>>,
-    pub(crate) authority: AuthorityStore,
-    pub(crate) drill_endpoint: Option<Endpoint>,
+    #[deref]
+    context: ApiContext,
     pub(crate) backups: BackupSource,
     pub(crate) authenticator: Authenticator,
     pub(crate) limits: RateLimits,
     pub(crate) kinds: Vec<KindInfo>,
     /// The OpenAPI document as JSON, generated on first use.
     pub(crate) openapi: LazyLock<String>,
-    pub(crate) requests: Arc<RequestCounts>,
     pub(crate) logins: LoginCounts,
     /// Limits the number of open consoles on this member.
     pub(crate) consoles: Arc<Semaphore>,
@@ -92,59 +82,34 @@ pub(crate) type SharedApi = Arc<Api>;
 
 impl Api {
     pub(crate) fn new(context: ApiContext, kinds: Vec<KindInfo>, openapi: fn() -> String) -> Self {
-        let ApiContext {
-            cluster,
-            peers,
-            federation,
-            tasks,
-            keyring,
-            blobs,
-            oidc,
-            limits,
-            telemetry,
-            queries,
-            exporter,
-            spans,
-            auditor,
-            audit,
-            clock,
-            authority,
-            requests,
-            drill_endpoint,
-        } = context;
         Self {
-            authenticator: Authenticator::new(cluster.clone(), clock),
-            limits: RateLimits::new(limits),
+            authenticator: Authenticator::new(context.cluster.clone(), context.clock),
+            limits: RateLimits::new(context.limits.clone()),
             kinds,
-            tasks,
-            drill_endpoint,
-            oidc,
             openapi: LazyLock::new(openapi),
-            requests,
             logins: LoginCounts::default(),
             what_if: Arc::default(),
             imports: Arc::new(Semaphore::new(IMPORTS_PER_MEMBER_MAX)),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
-            authority: authority.clone(),
             backups: BackupSource {
-                keyring: keyring.clone(),
-                cluster: cluster.clone(),
-                blobs: blobs.clone(),
-                authority,
-                clock,
+                keyring: context.keyring.clone(),
+                cluster: context.cluster.clone(),
+                blobs: context.blobs.clone(),
+                authority: context.authority.clone(),
+                clock: context.clock,
             },
-            cluster,
-            peers,
-            federation,
-            keyring,
-            blobs,
-            telemetry,
-            queries,
-            exporter,
-            spans,
-            auditor,
-            audit,
-            clock,
+            context,
         }
+    }
+
+    /// Asks `host` how far some work is. Returns `None` if it does not respond in time, because a
+    /// view must not wait for a slow link.
+    pub(crate) async fn progress(
+        &self,
+        host: HostId,
+        request: CallRequest,
+    ) -> Option<CallResponse> {
+        let call = self.peers.call(Peer::Host(host), TrafficClass::Command, &request);
+        Some(tokio::time::timeout(Duration::from_secs(2), call).await.ok()?.ok()?.0)
     }
 }

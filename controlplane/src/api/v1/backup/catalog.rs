@@ -29,9 +29,6 @@ use crate::api::routes::{Route, RouteGroup, routes};
 use crate::api::v1::view;
 use crate::threads::run_blocking;
 
-/// Time after which an operation is shown without the progress from its host.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
-
 pub(in crate::api::v1) fn group() -> RouteGroup {
     crud::group::<BackupSpec>()
         .with([crud::get::<BackupSpec>()])
@@ -204,9 +201,8 @@ async fn coverage(mut ctx: RequestContext) -> ApiResult {
 /// Asks the host of a running backup for its progress.
 pub(in crate::api::v1) async fn progress(api: &Api, backup: &Backup) -> Option<BackupProgress> {
     let request = CallRequest::BackupProgress { manifest: backup.spec.manifest };
-    let call = api.peers.call(Peer::Host(backup.status.job?.host), TrafficClass::Command, &request);
-    match tokio::time::timeout(PROGRESS_TIMEOUT, call).await {
-        Ok(Ok((CallResponse::BackupProgress(progress), _))) => progress,
+    match api.progress(backup.status.job?.host, request).await? {
+        CallResponse::BackupProgress(progress) => progress,
         _ => None,
     }
 }

@@ -20,8 +20,6 @@ use crate::api::v1::backup::catalog;
 use crate::api::v1::identity::pki;
 use crate::api::v1::vm::migration;
 
-/// How long a host may take to report its progress. The view is returned without it otherwise.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that a CA rotation is said to wait for.
 const NAMES_MAX: usize = 10;
 
@@ -66,7 +64,9 @@ pub(super) async fn measure(ctx: &RequestContext, state: &State, view: &mut Oper
         }
         _ if view.phase.as_deref() == Some("copying") => {
             let Some((host, id)) = copier(state, operation) else { return };
-            let Some(copy) = copy_progress(&ctx.api, host, id).await else { return };
+            let response =
+                ctx.api.progress(host, CallRequest::CopyProgress(ObjectId::from_uuid(id)));
+            let Some(CallResponse::CopyProgress(Some(copy))) = response.await else { return };
             (view.percent, elapsed) = (Some(copy.percent), copy.elapsed);
         }
         _ => {}
@@ -82,16 +82,6 @@ fn copier(state: &State, operation: &Operation) -> Option<(HostId, Uuid)> {
     match operation.spec.subject {
         OperationSubject::Vm(id) => Some((state.vm(id)?.status.host?, id.as_uuid())),
         OperationSubject::Volume(id) => Some((state.volume_move(id)?.host, id.as_uuid())),
-        _ => None,
-    }
-}
-
-async fn copy_progress(api: &Api, host: HostId, id: Uuid) -> Option<CopyProgress> {
-    let request = CallRequest::CopyProgress(ObjectId::from_uuid(id));
-    match timeout(CALL_TIMEOUT, api.peers.call(Peer::Host(host), TrafficClass::Command, &request))
-        .await
-    {
-        Ok(Ok((CallResponse::CopyProgress(progress), _))) => progress,
         _ => None,
     }
 }

@@ -29,9 +29,6 @@ use crate::api::v1::view;
 use crate::api::v1::vm::action::accepted;
 use crate::api::v1::vm::explain::explain_move;
 
-/// Migration progress is omitted if the source host does not respond within this time.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Migrate a VM to another host or cluster, live if it is running.
 ///
 /// The operation completes when the VM is on the destination in its previous power state. If the
@@ -228,10 +225,8 @@ pub(crate) async fn progress(api: &SharedApi, vm: &Vm) -> Option<MigrationProgre
     let moving = vm.status.cluster_move.as_ref();
     let is_leaving = moving.is_some_and(|it| matches!(it.phase, MovePhase::Transferring(_)));
     let host = vm.status.host.filter(|_| is_transferring || is_leaving)?;
-    let request = CallRequest::Migration { vm: vm.meta.id };
-    let call = api.peers.call(Peer::Host(host), TrafficClass::Command, &request);
-    match tokio::time::timeout(PROGRESS_TIMEOUT, call).await {
-        Ok(Ok((CallResponse::Migration(progress), _))) => progress,
+    match api.progress(host, CallRequest::Migration { vm: vm.meta.id }).await? {
+        CallResponse::Migration(progress) => progress,
         _ => None,
     }
 }
