@@ -50,7 +50,7 @@ impl SnapshotDelivery {
 impl Drop for SnapshotDelivery {
     fn drop(&mut self) {
         let status = if self.arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
-        lock(&self.completions).push((self.message.to, status));
+        self.completions.lock().push((self.message.to, status));
     }
 }
 
@@ -93,7 +93,7 @@ impl SnapshotDeliveries {
 
     /// Returns the results of the snapshot transfers that finished since the last call.
     pub(super) fn take_ended(&mut self, now: Instant) -> Vec<(MemberId, SnapshotStatus)> {
-        let ended = std::mem::take(&mut *lock(&self.completions));
+        let ended = std::mem::take(&mut *self.completions.lock());
         for (to, _) in &ended {
             if let Some(attempt) = self.latest.get_mut(to) {
                 attempt.ended = Some(now);
@@ -114,9 +114,7 @@ impl DeliveryAttempt {
     }
 }
 
-fn lock(completions: &Completions) -> MutexGuard<'_, Vec<(MemberId, SnapshotStatus)>> {
-    completions.lock()
-}
+
 
 /// Builds a snapshot message addressed to member `id`.
 #[cfg(test)]
