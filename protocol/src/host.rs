@@ -108,9 +108,8 @@ pub struct HostCpu {
 }
 
 /// The virtual CPUs, machine types and firmware that a host can give to guests.
-#[derive(
-    Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostPlatform {
     /// Whether guests run with KVM instead of software emulation.
     pub kvm: bool,
@@ -149,19 +148,8 @@ fn shared_platform<'de, D: serde::Deserializer<'de>>(
 }
 
 /// The newest Microsoft certificates that are enrolled in a host's UEFI variable template.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    Display,
-    utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Serialize, Deserialize, Display, utoipa::ToSchema)]
 pub enum SecureBootKeys {
     #[serde(rename = "microsoft-2011")]
     #[strum(serialize = "Microsoft's 2011 certificates")]
@@ -207,19 +195,8 @@ impl HostNetworks {
 }
 
 /// Resources that the scheduler may allocate to VMs, excluding those reserved for the host itself.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Encode,
-    Decode,
-    Serialize,
-    Deserialize,
-    utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostCapacity {
     /// Number of vCPUs that may be allocated to VMs, including CPU overcommit.
     pub cpus: VcpuCount,
@@ -229,9 +206,8 @@ pub struct HostCapacity {
 }
 
 /// Utilization summary sent with every heartbeat. It is the only live data that placement uses.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[derive(Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostSummary {
     /// Utilization of all host CPUs in thousandths, from 0 (idle) to 1000 (fully busy).
     pub cpu_busy_permille: u16,

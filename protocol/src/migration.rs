@@ -73,19 +73,8 @@ impl MigrationOutcome {
 }
 
 /// Migration progress as reported by the source hypervisor.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Encode,
-    Decode,
-    Serialize,
-    Deserialize,
-    utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MigrationProgress {
     pub elapsed: Millis,
     /// Disk data to copy, excluding the base image. Grows as the guest writes.

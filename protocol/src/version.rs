@@ -15,20 +15,8 @@ pub const ALPN_JOIN: &[u8] = b"novacron-join/1";
 pub const ALPN_FOREIGN: &[u8] = b"novacron-federation/1";
 
 /// One version of the protocol.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Encode,
-    Decode,
-    Serialize,
-    Deserialize,
-    derive_more::Display,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Encode, Decode, Serialize, Deserialize, derive_more::Display)]
 #[display("v{_0}")]
 pub struct Version(pub u16);
 

@@ -10,9 +10,10 @@ use super::native::NativeDisk;
 use super::{StorageError, StorageResult};
 
 /// Where QEMU finds a disk.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum DiskLocation {
     /// A qcow2 file, or a [link] to the disk of an adopted domain.
+    #[display("{}", _0.display())]
     File(PathBuf),
     Native(Arc<dyn NativeDisk>),
 }
@@ -67,14 +68,5 @@ impl DiskLocation {
 impl From<PathBuf> for DiskLocation {
     fn from(path: PathBuf) -> Self {
         Self::File(path)
-    }
-}
-
-impl fmt::Display for DiskLocation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(path) => write!(f, "{}", path.display()),
-            Self::Native(disk) => write!(f, "{disk}"),
-        }
     }
 }

@@ -7,16 +7,21 @@ use serde::{Deserialize, Serialize};
 use crate::{Bounded as _, Millis, Name};
 
 /// The failure that a drill causes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Serialize, Deserialize, utoipa::ToSchema, derive_more::Display)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum DrillFault {
     /// The leader drops all packets of members and agents, and refuses API requests.
+    #[display("stop the leader")]
     StopLeader {},
     /// The host's agent drops all packets.
+    #[display("isolate host {host}")]
     IsolateHost { host: Name },
     /// The agents of the hosts with this `site` label exchange packets only with each other.
+    #[display("isolate site {site}")]
     IsolateSite { site: Name },
     /// The host's agent loses and delays packets.
+    #[display("degrade the link of host {host} ({loss_percent}% loss, {delay_ms} delay)")]
     DegradeLink {
         host: Name,
         /// Percentage of the packets that are lost in each direction.
@@ -27,27 +32,13 @@ pub enum DrillFault {
         delay_ms: Millis,
     },
     /// The VM's domain is forced off, without a change to its desired state.
+    #[display("kill VM {vm}")]
     KillVm {
         vm: Name,
         /// The VM's project. Defaults to `default`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         project: Option<Name>,
     },
-}
-
-impl fmt::Display for DrillFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::StopLeader {} => f.write_str("stop the leader"),
-            Self::IsolateHost { host } => write!(f, "isolate host {host}"),
-            Self::IsolateSite { site } => write!(f, "isolate site {site}"),
-            Self::DegradeLink { host, loss_percent, delay_ms } => write!(
-                f,
-                "degrade the link of host {host} ({loss_percent}% loss, {delay_ms} delay)"
-            ),
-            Self::KillVm { vm, .. } => write!(f, "kill VM {vm}"),
-        }
-    }
 }
 
 /// Numbers of hosts and VMs that a fault affects. A host counts with all its VMs.

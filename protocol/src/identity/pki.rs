@@ -24,9 +24,8 @@ pub enum CaPhase {
 }
 
 /// The version of a [`TrustBundle`]. Every step of a rotation increases it.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Encode, Decode, Serialize, Deserialize)]
 pub struct TrustEpoch {
     /// Number of the newest CA. The cluster's first CA has number 1.
     pub generation: u32,

@@ -269,19 +269,8 @@ pub struct QueryResult {
 }
 
 /// A metric that has stored samples.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    Encode,
-    Decode,
-    utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Serialize, Deserialize, Encode, Decode, utoipa::ToSchema)]
 pub struct MetricInfo {
     pub name: String,
     /// `counter` or `gauge`.

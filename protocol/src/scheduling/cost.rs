@@ -117,17 +117,8 @@ impl PowerModel {
 }
 
 /// The price of one or more VMs.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    utoipa::ToSchema,
-    derive_more::Display,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Serialize, Deserialize, utoipa::ToSchema, derive_more::Display)]
 #[display("{hourly} per hour, {monthly} per month")]
 pub struct CostEstimate {
     pub hourly: Money,

@@ -31,19 +31,8 @@ pub struct DedicatedResources {
 }
 
 /// The size of a hugepage.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    utoipa::ToSchema,
-    strum::Display,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Serialize, Deserialize, utoipa::ToSchema, strum::Display)]
 pub enum HugepageSize {
     #[serde(rename = "2MiB")]
     #[strum(serialize = "2MiB")]

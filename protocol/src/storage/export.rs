@@ -12,11 +12,15 @@ use crate::Name;
 pub const EXPORT_COPY_TIMEOUT: Duration = Duration::from_secs(7 * 3600);
 
 /// A file in an export archive. It is displayed as its file name.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, derive_more::Display)]
 pub enum ExportFile {
+    #[display("root.qcow2")]
     RootDisk,
+    #[display("data-{_0}.qcow2")]
     DataDisk(Name),
+    #[display("kernel")]
     Kernel,
+    #[display("initrd")]
     Initrd,
 }
 
@@ -33,16 +37,5 @@ impl ExportFile {
 
     pub const fn is_disk(&self) -> bool {
         matches!(self, Self::RootDisk | Self::DataDisk(_))
-    }
-}
-
-impl fmt::Display for ExportFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::RootDisk => f.write_str("root.qcow2"),
-            Self::DataDisk(name) => write!(f, "data-{name}.qcow2"),
-            Self::Kernel => f.write_str("kernel"),
-            Self::Initrd => f.write_str("initrd"),
-        }
     }
 }

@@ -68,20 +68,8 @@ quantity! {
 }
 
 /// A number of vCPUs.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Encode,
-    Decode,
-    Serialize,
-    Deserialize,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Encode, Decode, Serialize, Deserialize)]
 #[serde(transparent)]
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = u32)]

@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{GUEST_ADDRESSES_MAX, GUEST_TEXT_LEN_MAX};
 
 /// Host name, OS and IP addresses reported by the guest agent.
-#[derive(
-    Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct GuestIdentity {
     pub hostname: Option<String>,
     /// Operating system, such as `Debian GNU/Linux 13 (trixie)`.

@@ -45,9 +45,8 @@ pub struct GuestCommand {
 }
 
 /// A process that the guest agent started. Its output is empty until it has exited.
-#[derive(
-    Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Encode, Decode, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct GuestProcess {
     pub pid: u64,
     /// Exit status, or 128 plus the number of the fatal signal; `null` while the process runs.

@@ -26,9 +26,8 @@ pub struct PlatformPin {
 }
 
 /// A set of default devices and their tuning. A VM keeps its version until it is repinned.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HardwareVersion(pub u8);
 
 impl HardwareVersion {

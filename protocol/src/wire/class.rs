@@ -4,9 +4,8 @@ use bincode::{Decode, Encode};
 use strum::{Display, IntoStaticStr, VariantArray};
 
 /// A traffic class, most urgent first.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Display, IntoStaticStr,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Encode, Decode, Display, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 #[derive(VariantArray)]
 pub enum TrafficClass {

@@ -10,21 +10,13 @@ use crate::version::{Version, VersionRange};
 use crate::{ClusterId, HostId, MemberId};
 
 /// The node identity in a certificate.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Encode, Decode, Serialize, Deserialize, derive_more::Display)]
 pub enum Peer {
+    #[display("member {_0}")]
     Member(MemberId),
+    #[display("host {_0}")]
     Host(HostId),
-}
-
-impl std::fmt::Display for Peer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Member(id) => write!(f, "member {id}"),
-            Self::Host(id) => write!(f, "host {id}"),
-        }
-    }
 }
 
 /// The first message of a session, sent by the connecting side.

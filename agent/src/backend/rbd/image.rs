@@ -23,7 +23,8 @@ const FEATURES: &str = "--image-feature=layering,exclusive-lock,object-map,fast-
 const RENAME_LOCK_DURATION: &str = "--lock-duration=60";
 
 /// A raw disk in Ceph, which need not exist. It is displayed as `POOL/NAME`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
+#[display("{}/{name}", pool.name)]
 pub(super) struct RbdImage {
     pool: Arc<RbdPool>,
     name: String,
@@ -198,12 +199,6 @@ impl NativeDisk for RbdImage {
             FenceStep::Claim => fence.claim(),
             FenceStep::RecordWriters => fence.record_writers(),
         }
-    }
-}
-
-impl fmt::Display for RbdImage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.pool.name, self.name)
     }
 }
 

@@ -80,9 +80,8 @@ impl Spec for UserSpec {
 }
 
 /// A user's permissions. Each role includes the previous one.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Serialize, Deserialize, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Role {
     /// May read all data except secrets.

@@ -10,11 +10,14 @@ use super::caller::Caller;
 use crate::api::http::ApiError;
 
 /// Who may call a route.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum RouteAccess {
+    #[display("public")]
     Public,
     /// Any authenticated user. The handler decides what they may see or change.
+    #[display("authenticated")]
     Authenticated,
+    #[display("{_0} {_1}")]
     Needs(Verb, AccessKind),
 }
 
@@ -35,16 +38,6 @@ impl RouteAccess {
     /// Whether the route acts in the project that the request names.
     pub(crate) const fn in_project(self) -> bool {
         matches!(self, Self::Needs(_, kind) if kind.in_project())
-    }
-}
-
-impl fmt::Display for RouteAccess {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Public => f.write_str("public"),
-            Self::Authenticated => f.write_str("authenticated"),
-            Self::Needs(verb, kind) => write!(f, "{verb} {kind}"),
-        }
     }
 }
 

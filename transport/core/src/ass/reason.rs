@@ -16,27 +16,35 @@ pub struct Grant {
 }
 
 /// Reason why the stream scheduler selected a traffic class to send next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum GrantReason {
     /// The `lease` and `command` traffic classes have priority over all others.
+    #[display("urgent class has priority")]
     Urgent,
     /// The `command` traffic class gets a turn so that it does not starve. The higher-priority
     /// `lease` class has reached its limit of bytes sent in a row.
+    #[display("lease traffic yields after {run}")]
     AfterLeases { run: ByteCount },
     /// The high-priority traffic classes have used up their byte budget, so a lower-priority class
     /// gets a turn.
+    #[display("urgent traffic yields after {run}")]
     AfterUrgent { run: ByteCount },
     /// The traffic class gets a turn so that it does not starve. Other classes had priority to meet
     /// their deadlines, but have reached their limit of bytes sent in a row.
+    #[display("deadline traffic yields after {run}")]
     AfterDue { run: ByteCount },
     /// A message would miss its deadline under fair queueing.
+    #[display("message deadline is in {slack:.1?}")]
     Deadline { slack: Duration },
     /// A message has already missed its deadline.
+    #[display("message deadline missed by {by:.1?}")]
     Overdue { by: Duration },
     /// Fair queueing selected the traffic class. Its share is `weight / of`, where `of` is the
     /// total weight of the classes that are ready to send.
+    #[display("fair share, weight {weight} of {of}")]
     Share { weight: u32, of: u32 },
     /// No other traffic class is ready to send.
+    #[display("no other class is ready to send")]
     Alone,
 }
 
@@ -54,31 +62,6 @@ pub enum HoldReason {
     SiteCap { until: Option<Duration> },
     /// The traffic class is ready and waiting to be scheduled.
     Turn,
-}
-
-impl fmt::Display for GrantReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Urgent => f.write_str("urgent class has priority"),
-            Self::AfterLeases { run } => {
-                write!(f, "lease traffic yields after {run}")
-            }
-            Self::AfterUrgent { run } => {
-                write!(f, "urgent traffic yields after {run}")
-            }
-            Self::AfterDue { run } => {
-                write!(f, "deadline traffic yields after {run}")
-            }
-            Self::Deadline { slack } => {
-                write!(f, "message deadline is in {slack:.1?}")
-            }
-            Self::Overdue { by } => write!(f, "message deadline missed by {by:.1?}"),
-            Self::Share { weight, of } => {
-                write!(f, "fair share, weight {weight} of {of}")
-            }
-            Self::Alone => f.write_str("no other class is ready to send"),
-        }
-    }
 }
 
 impl fmt::Display for HoldReason {

@@ -25,30 +25,23 @@ pub(super) const PRIOR_LOSS: [[f32; EXPERTS]; 2] = [
 ];
 
 /// Forecasting method that contributed most to a prediction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum ForecastMethod {
     /// The most recent one-second bandwidth sample, used unchanged or slightly smoothed.
+    #[display("latest sample")]
     Last,
     /// A moving average of recent samples.
+    #[display("recent mean")]
     Mean,
     /// The median of recent samples, which ignores outliers.
+    #[display("recent median")]
     Median,
     /// The most frequent bandwidth level (the mode).
+    #[display("most frequent level")]
     Level,
     /// Extrapolation of the latest change in bandwidth.
+    #[display("recent trend")]
     Trend,
-}
-
-impl fmt::Display for ForecastMethod {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Last => "latest sample",
-            Self::Mean => "recent mean",
-            Self::Median => "recent median",
-            Self::Level => "most frequent level",
-            Self::Trend => "recent trend",
-        })
-    }
 }
 
 /// Forecasting method of each bandwidth forecaster, in the order of [`Experts::forecasts`].
