@@ -48,3 +48,16 @@ pub(crate) async fn run_long<T: Send + 'static>(
         .spawn(move || drop(result_tx.send(work())))?;
     result_rx.await.map_err(|_| WorkerError::Panicked)
 }
+
+/// Runs `future` on a new single-threaded runtime. Blocking work uses separate threads.
+///
+/// # Errors
+/// If the runtime cannot be started.
+pub fn in_runtime<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().max_blocking_threads(SHARED_THREADS).build()?;
+    let result = runtime.block_on(Box::pin(future));
+    // Do not wait for worker threads: a hung hypervisor call would keep the agent from exiting.
+    runtime.shutdown_background();
+    Ok(result)
+}

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
+use novacron_agent::allocator;
+use novacron_agent::blocking::in_runtime;
 use novacron_agent::config::Config;
 use novacron_agent::control::join::{self, JoinMode};
 use novacron_agent::control::members::MembersFile;
@@ -12,7 +14,6 @@ use novacron_agent::fencing::daemon;
 use novacron_agent::network::service;
 use novacron_agent::runtime;
 use novacron_agent::runtime::check::{self, CheckStatus};
-use novacron_agent::{allocator, blocking};
 use novacron_daemon::{log, systemd};
 use novacron_protocol::wire::join_token::JoinToken;
 
@@ -156,17 +157,4 @@ impl ConfigFile {
         );
         Ok(config)
     }
-}
-
-/// Runs `future` on a single-threaded runtime. Blocking work uses separate threads.
-fn in_runtime<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(blocking::SHARED_THREADS)
-        .build()
-        .context("cannot start the runtime")?;
-    let result = runtime.block_on(Box::pin(future));
-    // Do not wait for worker threads: a hung hypervisor call would keep the agent from exiting.
-    runtime.shutdown_background();
-    Ok(result)
 }

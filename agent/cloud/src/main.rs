@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
+use novacron_agent::blocking::in_runtime;
 use novacron_agent::config::Config;
 use novacron_agent::control::join::{self, JoinMode};
 use novacron_agent::hypervisor::{EventSink, Hypervisor, HypervisorResult};
-use novacron_agent::{allocator, blocking, runtime};
+use novacron_agent::{allocator, runtime};
 use novacron_cloud_agent::config::CloudConfig;
 use novacron_cloud_agent::driver::CloudHypervisor;
 use novacron_cloud_agent::ec2::Ec2;
@@ -117,16 +118,4 @@ fn open_driver(
 ) -> HypervisorResult<Arc<dyn Hypervisor>> {
     let api = Box::new(Ec2::new(config.ec2));
     Ok(Arc::new(CloudHypervisor::open(api, &config.cloud, host, &agent.data_dir, sink)?))
-}
-
-/// Runs `future` on a single-threaded runtime, and does not wait for hung requests afterwards.
-fn in_runtime<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(blocking::SHARED_THREADS)
-        .build()
-        .context("cannot start the runtime")?;
-    let result = runtime.block_on(Box::pin(future));
-    runtime.shutdown_background();
-    Ok(result)
 }
