@@ -28,25 +28,32 @@ pub enum WorkerError {
 pub(crate) fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = T> {
-    let task = spawn_blocking(work);
-    async { task.await.expect("blocking work does not panic") }
+    let (job, result_rx) = job(work);
+    drop(spawn_blocking(job));
+    async { result_rx.await.expect("blocking work does not panic") }
 }
 
 /// Starts `work` on a shared thread without waiting for it.
 pub(crate) fn detach(work: impl FnOnce() + Send + 'static) {
-    drop(spawn_blocking(work));
+    drop(run(work));
 }
 
 /// Runs `work` on a dedicated thread, which the agent does not wait for at shutdown.
 pub(crate) async fn run_long<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, WorkerError> {
-    let (result_tx, result_rx) = oneshot::channel();
-    thread::Builder::new()
-        .name("worker".to_owned())
-        .stack_size(STACK_BYTES)
-        .spawn(move || drop(result_tx.send(work())))?;
+    let (job, result_rx) = job(work);
+    thread::Builder::new().name("worker".to_owned()).stack_size(STACK_BYTES).spawn(job)?;
     result_rx.await.map_err(|_| WorkerError::Panicked)
+}
+
+/// Erases the type of `work`. Otherwise each caller would compile its own copy of the thread and
+/// task machinery.
+fn job<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> (Box<dyn FnOnce() + Send>, oneshot::Receiver<T>) {
+    let (result_tx, result_rx) = oneshot::channel();
+    (Box::new(move || drop(result_tx.send(work()))), result_rx)
 }
 
 /// Runs `future` on a new single-threaded runtime. Blocking work uses separate threads.

@@ -90,17 +90,26 @@ pub(crate) fn delete<S: ApiKind>() -> Route {
 }
 
 fn route<S: ApiKind, T>(verb: ResourceVerb, handler: impl Handler<T, SharedApi>) -> Route {
-    let (all, noun) = (format!("{PREFIX}/{}", S::PLURAL), S::NOUN);
-    let one = format!("{all}/{{{}}}", S::KIND);
+    named_route([&S::KIND.to_string(), S::PLURAL, S::NOUN], verb, GuardedHandler::new(handler))
+}
+
+/// The part of [`route`] that is compiled once for all kinds.
+fn named_route(
+    [kind, plural, noun]: [&str; 3],
+    verb: ResourceVerb,
+    handler: GuardedHandler,
+) -> Route {
+    let all = format!("{PREFIX}/{plural}");
+    let one = format!("{all}/{{{kind}}}");
     let (method, path, summary) = match verb {
-        ResourceVerb::List => (Method::GET, all, format!("List the {}.", S::PLURAL)),
+        ResourceVerb::List => (Method::GET, all, format!("List the {plural}.")),
         ResourceVerb::Get => (Method::GET, one, format!("Show one {noun}.")),
         ResourceVerb::Create => (Method::POST, all, format!("Create one {noun}.")),
         ResourceVerb::Update => (Method::PUT, one, format!("Update one {noun} from a manifest.")),
         ResourceVerb::Delete => (Method::DELETE, one, format!("Delete one {noun}.")),
     };
     let operation = json!({ "operationId": verb, "summary": summary });
-    Route::new(method, path, GuardedHandler::new(handler), operation)
+    Route::new(method, path, handler, operation)
 }
 
 /// Adds the resource manifest request body and the `dry_run` parameter to a route's OpenAPI
