@@ -1,7 +1,6 @@
 //! The location of a disk: a file, or a disk in a backend's own format.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

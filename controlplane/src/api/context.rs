@@ -84,7 +84,7 @@ impl Api {
     pub(crate) fn new(context: ApiContext, kinds: Vec<KindInfo>, openapi: fn() -> String) -> Self {
         Self {
             authenticator: Authenticator::new(context.cluster.clone(), context.clock),
-            limits: RateLimits::new(context.limits.clone()),
+            limits: RateLimits::new(context.limits),
             kinds,
             openapi: LazyLock::new(openapi),
             logins: LoginCounts::default(),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{LogIndex, MemberId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use raft::SnapshotStatus;
 
 /// Minimum delay between two snapshots to one member. Without it, a member that rejects snapshots
@@ -113,8 +113,6 @@ impl DeliveryAttempt {
         self.ended.is_none_or(|at| now.duration_since(at) < RETRY_DELAY)
     }
 }
-
-
 
 /// Builds a snapshot message addressed to member `id`.
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Failure drills: faults that are injected on purpose, for a limited time.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::{Bounded as _, Millis, Name};

@@ -1,6 +1,5 @@
 //! VM exports: a zstd-compressed tar archive of self-contained qcow2 disks and boot files.
 
-use std::fmt;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};

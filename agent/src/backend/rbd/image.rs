@@ -2,7 +2,6 @@
 
 mod fencing;
 
-use std::fmt;
 use std::sync::Arc;
 
 use novacron_protocol::{ByteCount, ObjectId, VmId};

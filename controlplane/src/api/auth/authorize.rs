@@ -1,7 +1,5 @@
 //! The authorization decision that precedes every handler.
 
-use std::fmt;
-
 use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_protocol::identity::access::{AccessKind, Verb};

@@ -161,7 +161,8 @@ pub(super) fn bound_parameter(parameter: &mut Value) {
 fn inlined(schema: &Value, schemas: &Value) -> Value {
     let is_nullable = schema["oneOf"][0]["type"] == "null";
     // utoipa also wraps a reference in a `oneOf` to give it a default.
-    let reference = schema.get("oneOf").map_or(schema, |choices| &choices[usize::from(is_nullable)]);
+    let reference =
+        schema.get("oneOf").map_or(schema, |choices| &choices[usize::from(is_nullable)]);
     let Some((_, name)) = reference["$ref"].as_str().and_then(|it| it.rsplit_once('/')) else {
         return schema.clone();
     };

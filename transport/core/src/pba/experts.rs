@@ -3,8 +3,6 @@
 //! Each forecaster suits a different kind of link. All work on one-second samples and give the same
 //! forecast for any time ahead; only their weights differ between forecast horizons.
 
-use std::fmt;
-
 /// Number of simple forecasters ("experts") that are combined into one bandwidth prediction.
 pub const EXPERTS: usize = 14;
 

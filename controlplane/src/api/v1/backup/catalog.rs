@@ -1,7 +1,5 @@
 //! `/backups`: the catalog of VM backups, and the coverage of VMs.
 
-use std::time::Duration;
-
 use axum::http::StatusCode;
 use novacron_api::Page;
 use novacron_api::backup::{BackupAccepted, BackupView, CoverageView, CreateBackup};
@@ -13,9 +11,7 @@ use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::backup::catalog::{BackupProgress, CoverageStatus};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
-use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
 
 use crate::api::context::Api;

@@ -1,20 +1,13 @@
 //! Adds the progress that only hosts or this member know to the view of a running operation.
 
-use std::time::Duration;
-
 use novacron_api::operation::OperationView;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_controlplane_core::resources::operation::{Operation, OperationSubject};
-use novacron_protocol::storage::copy::CopyProgress;
-use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
-use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{HostId, Millis, ObjectId};
-use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::api::context::Api;
 use crate::api::request::RequestContext;
 use crate::api::v1::backup::catalog;
 use crate::api::v1::identity::pki;

@@ -1,7 +1,5 @@
 //! Handlers for `/vms/{vm}/migrate`, `/vms/{vm}/migration` and `/vms/{vm}/move-disks`.
 
-use std::time::Duration;
-
 use novacron_api::ProblemCode;
 use novacron_api::migration::{MigrateVm, MigrationPlan, MigrationView, ResolveMigration};
 use novacron_api::vm::{PlacementExplanation, VmAccepted};
@@ -16,9 +14,7 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::migration::{MigrationProgress, MigrationRole, diverges};
 use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::vm::VmSpec;
-use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
-use novacron_protocol::wire::hello::Peer;
 
 use crate::api::context::SharedApi;
 use crate::api::find;
