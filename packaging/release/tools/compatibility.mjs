@@ -120,9 +120,10 @@ function isBreaking({ action, path, type, before, after }, mayStateBounds) {
   return type === "breaking";
 }
 
-/** Rewrites each choice between null and a named scalar as a list of types, so that both spellings compare equal. */
+/** Gives optional scalars one spelling: a list of types instead of a choice with null, and no default of null. */
 function normalized(document) {
-  return JSON.parse(JSON.stringify(document), (_, schema) => {
+  return JSON.parse(JSON.stringify(document), (key, schema) => {
+    if (key === "default" && schema === null) return undefined;
     const [first, second] = schema?.oneOf?.length === 2 ? schema.oneOf : [];
     const named = first?.type === "null" && document.components.schemas[second.$ref?.split("/").at(-1)];
     if (!["string", "integer", "number", "boolean"].includes(named?.type)) return schema;
