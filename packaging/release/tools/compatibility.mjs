@@ -120,15 +120,16 @@ function isBreaking({ action, path, type, before, after }, mayStateBounds) {
   return type === "breaking";
 }
 
-/** Gives optional scalars one spelling: a list of types instead of a choice with null, and no default of null. */
+/** Gives scalar fields one spelling: inline instead of a reference in a `oneOf`, and without a default of null. */
 function normalized(document) {
   return JSON.parse(JSON.stringify(document), (key, schema) => {
     if (key === "default" && schema === null) return undefined;
-    const [first, second] = schema?.oneOf?.length === 2 ? schema.oneOf : [];
-    const named = first?.type === "null" && document.components.schemas[second.$ref?.split("/").at(-1)];
-    if (!["string", "integer", "number", "boolean"].includes(named?.type)) return schema;
+    if (!Array.isArray(schema?.oneOf)) return schema;
     const { oneOf, ...rest } = schema;
-    return { ...rest, ...named, type: [named.type, "null"] };
+    const choices = oneOf.filter((choice) => choice.type !== "null");
+    const named = choices.length === 1 && document.components.schemas[choices[0].$ref?.split("/").at(-1)];
+    if (!["string", "integer", "number", "boolean"].includes(named?.type)) return schema;
+    return { ...rest, ...named, type: oneOf.length > 1 ? [named.type, "null"] : named.type };
   });
 }
 
