@@ -473,9 +473,17 @@ mod long {
                 let map = on_disk(copy, "qemu-img", &["map", "--output=json", "--max-length=1G"])?;
                 let extents: Vec<Value> = serde_json::from_str(&map)?;
                 let is_written = |extent: &Value| extent["depth"] == 0 && extent["present"] == true;
-                let written: Vec<bool> = extents.iter().map(is_written).collect();
+                // The guest writes at every multiple of 64 KiB. A copy need not allocate the rest.
+                let writes_in = |extent: &Value| {
+                    let [start, length] =
+                        ["start", "length"].map(|key| extent[key].as_u64().unwrap());
+                    start.div_ceil(64 << 10)..(start + length).div_ceil(64 << 10)
+                };
+                let writes = Vec::from_iter(
+                    extents.iter().filter(|extent| is_written(extent)).flat_map(writes_in),
+                );
                 ensure!(
-                    written[0] && written.iter().rev().is_sorted(),
+                    !writes.is_empty() && writes.iter().copied().eq(0..writes.len() as u64),
                     "{verb:?} has left a gap: {map}"
                 );
             }
