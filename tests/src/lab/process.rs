@@ -45,8 +45,13 @@ impl Daemon {
     }
 
     pub fn with_env(mut self, key: &str, value: &str) -> Self {
-        self.env.push((key.to_owned(), value.to_owned()));
+        self.set_env(key, value);
         self
+    }
+
+    /// Sets an environment variable from the daemon's next start on.
+    pub fn set_env(&mut self, key: &str, value: &str) {
+        self.env.push((key.to_owned(), value.to_owned()));
     }
 
     /// Shifts the daemon's wall clock from its next start on, by an offset such as `-400d` or `+0`.

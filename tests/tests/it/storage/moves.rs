@@ -2,10 +2,11 @@
 
 mod long {
     use std::fs;
-    use std::os::unix::fs::MetadataExt as _;
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
     use std::path::Path;
 
     use anyhow::{Context, Result, ensure};
+    use novacron_api::operation::OperationView;
     use novacron_tests::lab::hypervisor::{Driver, virsh};
     use novacron_tests::lab::testing::{self, CpuLoad};
     use novacron_tests::lab::{Lab, Plan, process};
@@ -79,6 +80,70 @@ mod long {
             let data = lab.hosts[CounterVm::host(lab)?].vm_dir(&vm.id).join("data-data.qcow2");
             process::run("qemu-io", &["-r", "-U", "-c", "read -P 7 0 1M", &data.to_string_lossy()])
                 .map(drop)
+        })
+    }
+
+    /// Restarts the first agent with a `qemu-img` that copies 2 MiB per second.
+    fn slow_down_copies(lab: &mut Lab) -> Result<()> {
+        let (dir, path) = (lab.dir().join("slow"), std::env::var("PATH")?);
+        let script = format!(
+            "#!/bin/sh\n[ $1 != convert ] || set -- \"$@\" -r 2M\nPATH='{path}' exec qemu-img \"$@\"\n"
+        );
+        fs::create_dir(&dir)?;
+        fs::write(dir.join("qemu-img"), script)?;
+        fs::set_permissions(dir.join("qemu-img"), fs::Permissions::from_mode(0o755))?;
+        let agent = &mut lab.hosts[0].agent;
+        agent.kill()?;
+        agent.set_env("PATH", &format!("{}:{path}", dir.display()));
+        agent.start()?;
+        lab.fleet().wait_complete(1, 1, LIMIT)
+    }
+
+    /// Starts moving the volume `extra`, and returns the operation's id once it has an estimated end.
+    fn begin_volume_move(lab: &Lab) -> Result<String> {
+        let id = run(lab, "volume move extra --pool - --host h1 --detach")?.trim().to_owned();
+        wait::for_true("a percentage and an estimated end", LIMIT, || {
+            let view: OperationView = lab.cli().json(&["operation", "show", &id])?;
+            let is_partial = view.percent.is_some_and(|percent| (1..40).contains(&percent));
+            Ok(is_partial && view.estimated_end.is_some_and(|end| end > view.meta.created_at))
+        })?;
+        Ok(id)
+    }
+
+    #[test]
+    fn volume_move_reports_progress_and_survives_a_cancel_and_a_cut_uplink() -> Result<()> {
+        let plan = Plan { name: "volmove".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+        testing::with_lab(plan, CpuLoad::High, |lab| {
+            slow_down_copies(lab)?;
+            let pool = lab.add_shared_pool("shared")?;
+            run(lab, "volume create extra --size 48MiB --pool shared")?;
+            let original = fs::read_dir(pool.join("volumes"))?.next().context("no volume")??.path();
+            process::run("qemu-io", &["-c", "write -P 7 0 48M", &original.to_string_lossy()])?;
+
+            let id = begin_volume_move(lab)?;
+            run(lab, &format!("operation cancel {id}"))?;
+            ensure!(run(lab, &format!("operation wait {id}")).is_err() && original.exists());
+
+            let id = begin_volume_move(lab)?;
+            // The rest of the copy takes longer than the leader's last request stays valid.
+            lab.network.cut(1)?;
+            let volumes = lab.hosts[0].vm_dir("volumes");
+            let moved = volumes.join(original.file_name().context("no file name")?);
+            let has_data = |path: &Path| {
+                process::run(
+                    "qemu-io",
+                    &["-r", "-U", "-c", "read -P 7 0 48M", &path.to_string_lossy()],
+                )
+            };
+            wait::for_true("the copy to end without an uplink", LIMIT, || {
+                let mut drafts = fs::read_dir(lab.hosts[0].vm_dir("moving"))?.flatten();
+                Ok(drafts.any(|draft| has_data(&draft.path()).is_ok()))
+            })?;
+            ensure!(original.exists() && !moved.exists(), "the host decided alone");
+            lab.network.heal(1)?;
+            run(lab, &format!("operation wait {id}"))?;
+            ensure!(!original.exists(), "the original remains");
+            has_data(&moved).map(drop)
         })
     }
 
