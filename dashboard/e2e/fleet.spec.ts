@@ -1,5 +1,6 @@
 // The overview, host and cluster pages.
 
+import { writeFileSync } from "node:fs";
 import { expect, expectAccessible, test } from "./harness";
 
 test("the map groups hosts by site and shows a cordon without a reload", async ({
@@ -34,6 +35,28 @@ test("a drain shows its plan before it changes the host", async ({ admin: page, 
   } finally {
     await fleet.cli("vm delete edge-only");
   }
+});
+
+test("an operation shows its progress and can be cancelled", async ({ admin, fleet }, info) => {
+  const drill = {
+    name: "slow-link",
+    hypothesis: [{ name: "the API has a leader", check: { kind: "leader" }, tolerance: "1m" }],
+    fault: { kind: "degrade-link", host: "h3", delay_ms: 1 },
+    duration: "2m",
+    recovery: "10s",
+    blast_radius: { hosts: 1, vms: 100 },
+  };
+  writeFileSync(info.outputPath("drill.yaml"), JSON.stringify(drill));
+  const ended = fleet.cli(["chaos", "run", info.outputPath("drill.yaml")]).catch(String);
+  await admin.goto(`${fleet.url()}/operations?status=running`);
+  const row = admin.getByRole("row", { name: /Run drill/ });
+  await expect(row.getByRole("progressbar")).toBeVisible();
+  await expect(row).toContainText(/Faulting, [1-9]\d? %, .* left/);
+  await row.getByRole("button", { name: "Cancel" }).click();
+  await admin.getByRole("dialog").getByRole("button", { name: "Stop operation" }).click();
+  await expect(row).toBeHidden();
+  await ended;
+  expect(await fleet.cli("chaos list")).toContain("aborted");
 });
 
 test("an administrator gets a join command and a viewer does not", async ({

@@ -34,10 +34,13 @@ test("a VM gets its reserved address from a new network", { tag: "@long" }, asyn
   await expect(admin.getByText("forwarded to default/wired:443")).toBeVisible();
   await expectAccessible(admin);
 
-  await fleet.cli("vm delete wired");
   await admin.goto("/networks");
   await click("Actions for apps");
   await admin.getByRole("menuitem", { name: "Delete" }).click();
+  const users = admin.getByRole("list", { name: "Used by" });
+  await expect(users).toContainText("default/wired");
+  await fleet.cli("vm delete wired");
+  await expect(users).toBeHidden();
   await click("Delete network");
   await expect(admin.getByRole("dialog")).toBeHidden();
   await expect(admin.getByRole("row", { name: "apps" })).toBeHidden();

@@ -146,6 +146,7 @@ fn choose_driver(name: Option<DriverName>) -> Driver {
 fn up(plan: Plan) -> Result<()> {
     let mut lab = Lab::lay_out(plan)?;
     lab.assign_sites()?;
+    lab.enable_drills()?;
     for member in &lab.members {
         // Slower Raft ticks avoid spurious elections while guests and a browser compete for CPUs.
         member.append_config("[raft]\ntick_ms = 60\n")?;
