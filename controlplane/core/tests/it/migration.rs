@@ -164,6 +164,15 @@ impl World {
             self.play(Event::Pass(500));
         }
     }
+
+    /// Waits for the stop timeout if the guest has ignored a shutdown request.
+    fn outlast_shutdown(&mut self) {
+        let known = self.lab.state.vm(vm(VM)).unwrap();
+        if known.status.seen.as_ref().is_some_and(|seen| seen.state == VmState::Stopping) {
+            self.hosts.pass(known.spec.stop_timeout.0.into());
+            self.settle();
+        }
+    }
 }
 
 /// Replays an event sequence in which the migration destination's first attempt to delete the VM's
@@ -189,6 +198,22 @@ fn a_copy_is_not_reported_as_gone_before_its_files_are() {
     events.for_each(|event| world.play(event));
     world.settle();
     assert!(world.hosts.machines[1].copy.disk.is_none(), "a copy was left behind");
+}
+
+/// A shutdown request cannot be withdrawn, so until the timeout the guest may still power off.
+#[test]
+fn start_after_an_ignored_shutdown_ends_with_the_stop_timeout() {
+    let mut world = World::new();
+    world.lab.act(VM, VmAction::Stop(StopMode::Graceful), 80).unwrap();
+    for event in [Event::SendDesired(0), Event::Persist(0), Event::Work(0, 1)] {
+        world.play(event);
+    }
+    world.lab.act(VM, VmAction::Start, 81).unwrap();
+    let status = |it: &World| it.lab.state.operation(operation(81)).unwrap().status.state.clone();
+    world.settle();
+    assert_ne!(status(&world), OperationStatus::Done);
+    world.outlast_shutdown();
+    assert_eq!((status(&world), world.hosts.running()), (OperationStatus::Done, [true, false]));
 }
 
 #[test]
@@ -401,6 +426,7 @@ fn check_random_histories(cases: u32) {
         let restored = State::from_snapshot(&state.to_snapshot().unwrap()).unwrap();
         prop_assert_eq!(&restored, state, "the indexes match a rebuild");
         world.settle();
+        world.outlast_shutdown();
         let known = world.lab.state.vm(vm(VM)).unwrap();
         prop_assert!(known.status.migration.is_none(), "{:?}", known.status.migration);
         let target = known.status.target;

@@ -209,7 +209,8 @@ impl World {
     fn settle(&mut self) -> Vec<String> {
         let hosts = (1..=HOSTS).map(|n| (host(n), Connectivity::Connected)).collect();
         self.lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
-        for _ in 0..PHASES_MAX * self.lab.state.vms().count() {
+        // The drain of an empty host takes a round too.
+        for _ in 0..PHASES_MAX * self.lab.state.vms().count().max(1) {
             if !self.work().is_empty() {
                 self.advance();
             }
