@@ -21,6 +21,7 @@ pub mod peers;
 pub mod pki;
 pub mod raft;
 mod random;
+mod retention_clock;
 pub mod rpc;
 pub mod secrets;
 pub mod tasks;

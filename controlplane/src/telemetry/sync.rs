@@ -8,7 +8,6 @@ mod push;
 mod readers;
 mod relay;
 mod repair;
-mod retention_clock;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,10 +33,10 @@ use novacron_tsdb::{Store, StoreError, StoreOptions};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::retention_clock::RetentionClock;
 use crate::cluster::ClusterHandle;
 use crate::config::Config;
 use crate::peers::{PeerError, PeerSessions};
+use crate::retention_clock::RetentionClock;
 use crate::threads::run_blocking;
 
 /// Maximum size of a member's response to a telemetry request.

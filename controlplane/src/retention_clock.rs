@@ -13,7 +13,7 @@ const LAG_WARNING_MS: u64 = 86_400_000;
 /// A clock that runs at most a quarter faster than the monotonic clock. It is saved, because a
 /// wrong wall clock after a restart looks the same as a long downtime.
 #[derive(Debug)]
-pub(super) struct RetentionClock {
+pub(crate) struct RetentionClock {
     path: PathBuf,
     reached: Option<Timestamp>,
     /// The monotonic time of the previous reading.
@@ -23,14 +23,14 @@ pub(super) struct RetentionClock {
 
 impl RetentionClock {
     /// Resumes from the time saved in `dir`. Without one, trusts the first wall-clock time.
-    pub(super) fn load(dir: &Path, now: Duration) -> Self {
+    pub(crate) fn load(dir: &Path, now: Duration) -> Self {
         let path = dir.join("retention-clock");
         let saved = fs::read_to_string(&path).unwrap_or_default();
         Self { path, reached: saved.parse().ok().map(Timestamp), read_at: now, save_at: now }
     }
 
     /// Returns the retention time at the monotonic time `now`. It is never after `wall`. Blocks.
-    pub(super) fn advance(&mut self, wall: Timestamp, now: Duration) -> Timestamp {
+    pub(crate) fn advance(&mut self, wall: Timestamp, now: Duration) -> Timestamp {
         let step_ms = (now.saturating_sub(self.read_at) * 5 / 4).as_millis() as u64;
         let before = self.reached.unwrap_or(wall);
         let reached = wall.clamp(before, Timestamp(before.0.saturating_add(step_ms)));
