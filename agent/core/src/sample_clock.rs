@@ -65,7 +65,8 @@ impl SampleClock {
         corrected.map_or(wall, Timestamp)
     }
 
-    fn member_ms(&self, now: Duration) -> Option<u64> {
+    /// Returns the control plane's time in Unix milliseconds, or `None` before the first contact.
+    pub fn member_ms(&self, now: Duration) -> Option<u64> {
         let (member, then) = self.reference?;
         Some(member.0.saturating_add(now.saturating_sub(then).as_millis() as u64))
     }

@@ -139,7 +139,7 @@ impl Hypervisor for Simulated {
         let ran_ns = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         // Each device handles ten requests or packets per second in each direction.
         let times = |each: u64| Some(ran_ns / 100_000_000 * each);
-        let now = Clock::start().timestamp();
+        let now = Clock::start().system_time();
         let counters = |domain: &SimulatedDomain| VmCounters {
             run: 0,
             is_paused: domain.power == PowerState::Paused,

@@ -18,7 +18,7 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{
     Batch, BatchBuilder, Coverage, Metric, MetricKind, SeriesKey, TimeSpan, owners,
 };
-use novacron_protocol::{HostId, MemberId};
+use novacron_protocol::{HostId, MemberId, Timestamp};
 use novacron_transport::telemetry::PushChannel;
 use novacron_transport::{Links, SessionError};
 use parking_lot::Mutex;
@@ -119,7 +119,7 @@ impl SampleSender {
     /// Returns the time until the next multiple of `interval` on the clock that stamps the rows.
     pub(crate) fn until_next_row(&self, interval: Duration) -> Duration {
         let clock = self.shared.status.lock().clock;
-        let now = clock.corrected(self.shared.wall.timestamp(), since_boot());
+        let now = clock.corrected(self.shared.wall.system_time(), since_boot());
         let interval_ms = (interval.as_millis() as u64).max(1);
         Duration::from_millis(interval_ms - now.0 % interval_ms)
     }
@@ -127,7 +127,7 @@ impl SampleSender {
     /// Returns the span for a row that is sampled now, or `None` if no row is due.
     pub(crate) fn next_span(&self, interval: Duration) -> Option<TimeSpan> {
         let status = *self.shared.status.lock();
-        let span = status.clock.next_span(interval, self.shared.wall.timestamp(), since_boot());
+        let span = status.clock.next_span(interval, self.shared.wall.system_time(), since_boot());
         span.filter(|_| status.is_loaded)
     }
 
@@ -151,7 +151,7 @@ impl SampleSender {
         if let Some(bytes) = status.spool_bytes {
             push("novacron_agent_spool_bytes", &[], MetricKind::Gauge, 0, bytes.cast_signed());
         }
-        if let Some(ms) = status.clock.offset_ms(self.shared.wall.timestamp(), since_boot()) {
+        if let Some(ms) = status.clock.offset_ms(self.shared.wall.system_time(), since_boot()) {
             push("novacron_agent_clock_offset_seconds", &[], MetricKind::Gauge, 3, ms);
         }
         for (reason, count) in [
@@ -241,13 +241,22 @@ impl SenderShared {
                 let asked = since_boot();
                 match PushChannel::open(&session, class).await {
                     Ok((channel, now, have)) => {
-                        self.status.lock().clock.handle_member_time(now, asked, since_boot());
+                        self.follow_member(now, asked);
                         return (member, channel, have);
                     }
                     Err(error) => tracing::debug!(%member, %error, "cannot open a metrics channel"),
                 }
             }
             sleep(delay).await;
+        }
+    }
+
+    /// Takes the time of a member, requested at `asked`, for rows, schedules, backups and replicas.
+    fn follow_member(&self, member: Timestamp, asked: Duration) {
+        let clock = &mut self.status.lock().clock;
+        clock.handle_member_time(member, asked, since_boot());
+        if let Some(now) = clock.member_ms(since_boot()) {
+            self.wall.follow(Timestamp(now));
         }
     }
 

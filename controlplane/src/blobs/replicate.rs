@@ -176,7 +176,7 @@ impl ImageReplicator {
                 }
             }
         }
-        let now = Duration::from_millis(self.clock.timestamp().0);
+        let now = Duration::from_millis(self.clock.system_time().0);
         let since = SystemTime::UNIX_EPOCH + now.saturating_sub(GC_GRACE);
         match self.blobs.collect(needed, since).await {
             Ok(GcStats { blobs: 0, .. }) => {}

@@ -87,8 +87,8 @@ struct SyncStatus {
     failing_until: Duration,
     /// The other members that were ready when last asked.
     ready_peers: Vec<MemberId>,
-    /// Added to this member's clock if it disagrees with the majority of members.
-    clock_correction_ms: i64,
+    /// Whether the system clock disagrees with the majority of members.
+    is_clock_wrong: bool,
     /// By reason: the number of errors, and the monotonic time from which one may be logged.
     errors: BTreeMap<&'static str, (u64, Duration)>,
 }

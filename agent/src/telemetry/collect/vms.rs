@@ -68,7 +68,7 @@ impl VmReader {
             vms.iter().filter(|(vm, usage)| assigned[*vm].is_resident() && !usage.is_paused);
         self.request_memory_reports(&ready.map(|(vm, usage)| (*vm, usage.run)).collect());
         let (now, period) =
-            (self.clock.timestamp(), Duration::from_secs(self.memory_period_s.into()));
+            (self.clock.system_time(), Duration::from_secs(self.memory_period_s.into()));
         vms.iter().map(|(vm, usage)| Readings::of_vm(*vm, usage, now, period)).collect()
     }
 

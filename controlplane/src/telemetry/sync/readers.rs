@@ -1,4 +1,4 @@
-//! Tracks which members can answer queries, and whether this member's clock agrees with theirs.
+//! Tracks which members can answer queries, and sets this member's time by the majority's clocks.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{TelemetryRequest, TelemetryResponse, owners};
-use novacron_protocol::{MemberId, Timestamp};
+use novacron_protocol::{MemberId, Millis, Timestamp};
 use tokio::time::{Instant, sleep};
 
 use super::Telemetry;
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a starting member waits for the others before it continues without them.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Smaller clock differences between members are ignored. Must exceed [`POLL_TIMEOUT`].
+/// A system clock that differs from the cluster's time by more than this is logged.
 const OFFSET_MAX_MS: u64 = 5_000;
 
 impl Telemetry {
@@ -41,14 +41,13 @@ impl Telemetry {
         sources
     }
 
-    /// Returns the wall-clock time, corrected if most members disagree with this member's clock.
+    /// Returns the cluster's time.
     pub fn now(&self) -> Timestamp {
-        let correction_ms = self.shared.status.lock().clock_correction_ms;
-        Timestamp(self.clock.timestamp().0.saturating_add_signed(correction_ms))
+        self.clock.timestamp()
     }
 
     pub(crate) fn serve_status(&self) -> CallResponse {
-        let (ready, now) = (self.is_ready(), self.clock.timestamp());
+        let (ready, now) = (self.is_ready(), self.clock.system_time());
         CallResponse::Telemetry(TelemetryResponse::Status { ready, now })
     }
 
@@ -80,44 +79,49 @@ impl Telemetry {
         let members = self.other_members();
         let polls: Vec<_> = members.iter().map(|member| self.poll_member(*member)).collect();
         let answers = join_all(polls).await;
-        let (mut ready_peers, mut offsets_ms) = (Vec::new(), Vec::new());
-        for (member, answer) in members.into_iter().zip(answers) {
-            let Some((is_ready, offset_ms)) = answer else { continue };
-            ready_peers.extend(is_ready.then_some(member));
-            offsets_ms.push(offset_ms);
+        let (mut ready_peers, mut times) = (Vec::new(), vec![self.clock.system_time()]);
+        for (member, answer) in members.iter().zip(answers) {
+            let Some((is_ready, time, asked)) = answer else { continue };
+            ready_peers.extend(is_ready.then_some(*member));
+            times.push(time + Millis::from(asked.elapsed()));
         }
-        let correction_ms = clock_correction_ms(offsets_ms);
-        let mut status = self.shared.status.lock();
-        if correction_ms != 0 && status.clock_correction_ms == 0 {
-            tracing::warn!(correction_ms, "this member's clock differs from the other members'");
+        if let Some(now) = majority_time(times, members.len() + 1, self.clock.timestamp()) {
+            self.clock.follow(now);
+        }
+        let offset_ms = self.clock.system_time().0.abs_diff(self.clock.timestamp().0);
+        let (is_clock_wrong, mut status) = (offset_ms > OFFSET_MAX_MS, self.shared.status.lock());
+        if is_clock_wrong && !status.is_clock_wrong {
+            tracing::warn!(offset_ms, "this member's clock differs from the other members'");
         }
         if status.ready_peers != ready_peers {
             self.shared.repair_due.notify_one();
         }
-        (status.ready_peers, status.clock_correction_ms) = (ready_peers, correction_ms);
+        (status.ready_peers, status.is_clock_wrong) = (ready_peers, is_clock_wrong);
     }
 
-    /// Returns whether `member` is ready, and how many milliseconds its clock is ahead.
-    async fn poll_member(&self, member: MemberId) -> Option<(bool, i64)> {
+    /// Returns whether `member` is ready, its system clock, and when it was asked.
+    async fn poll_member(&self, member: MemberId) -> Option<(bool, Timestamp, Instant)> {
         let session = self.peers.session(Peer::Member(member))?;
-        let request = CallRequest::Telemetry(TelemetryRequest::Status);
+        let (request, asked) = (CallRequest::Telemetry(TelemetryRequest::Status), Instant::now());
         match session.call_within(TrafficClass::Command, &request, POLL_TIMEOUT).await {
             Ok((CallResponse::Telemetry(TelemetryResponse::Status { ready, now }), _)) => {
-                Some((ready, now.0.wrapping_sub(self.clock.timestamp().0).cast_signed()))
+                Some((ready, now, asked))
             }
             _ => None,
         }
     }
 }
 
-/// Returns the offset of the median clock, given those of the other members. Of two middle clocks,
-/// the one closer to this member's wins.
-fn clock_correction_ms(mut offsets_ms: Vec<i64>) -> i64 {
-    let others = offsets_ms.len();
-    offsets_ms.push(0);
-    offsets_ms.sort_unstable();
-    let median = 0_i64.clamp(offsets_ms[others / 2], offsets_ms[others.div_ceil(2)]);
-    if median.unsigned_abs() > OFFSET_MAX_MS { median } else { 0 }
+/// Returns the median of `times`, or `None` if they are not from most of the `members`. Between two
+/// middle clocks, the `current` time stays.
+fn majority_time(
+    mut times: Vec<Timestamp>,
+    members: usize,
+    current: Timestamp,
+) -> Option<Timestamp> {
+    times.sort_unstable();
+    let count = times.len();
+    (count > members / 2).then(|| current.clamp(times[(count - 1) / 2], times[count / 2]))
 }
 
 #[cfg(test)]
@@ -137,9 +141,14 @@ mod tests {
 
     #[test]
     fn only_a_majority_corrects_a_members_clock() {
-        assert_eq!(clock_correction_ms(vec![-90_000, -90_010]), -90_000);
-        for offsets_ms in [vec![], vec![90_000], vec![-90_000], vec![90_000, 20], vec![900, 900]] {
-            assert_eq!(clock_correction_ms(offsets_ms), 0);
+        let time = |times: &[u64], members| {
+            let times = times.iter().copied().map(Timestamp).collect();
+            majority_time(times, members, Timestamp(500)).map(|time| time.0)
+        };
+        assert_eq!([time(&[500, 10, 11], 3), time(&[10, 11], 3), time(&[11], 1)], [Some(11); 3]);
+        for times in [&[500, 900][..], &[10, 500], &[900, 500, 499]] {
+            assert_eq!(time(times, 3), Some(500));
         }
+        assert_eq!(time(&[900], 3), None);
     }
 }
