@@ -41,10 +41,10 @@ impl RetentionClock {
             if let Err(error) =
                 novacron_atomic_file::replace(&self.path, text.as_bytes(), Fsync::Yes)
             {
-                tracing::warn!(%error, "cannot save the retention clock for metrics");
+                tracing::warn!(path = %self.path.display(), %error, "cannot save the retention clock");
             }
             if lag_ms > LAG_WARNING_MS {
-                tracing::warn!(lag_ms, "metrics expire late after a clock jump or downtime");
+                tracing::warn!(lag_ms, "history expires late after a clock jump or downtime");
             }
         }
         reached.min(wall)

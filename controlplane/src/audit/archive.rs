@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::threads::run_blocking;
 
-const DIRECTORY: &str = "audit";
+pub(super) const DIRECTORY: &str = "audit";
 /// Maximum size of an uncompressed block of audit records.
 const BLOCK_BYTES_MAX: usize = 256 << 10;
 const CACHE_BYTES: u64 = 1 << 20;

@@ -1,6 +1,7 @@
 //! Background tasks that archive, replicate and expire audit records.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,15 +12,16 @@ use novacron_controlplane_core::command::AuditCommand;
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_daemon::Clock;
-use novacron_protocol::MemberId;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{MemberId, Timestamp};
 use tokio::time::{sleep, timeout};
 
-use super::archive::{AuditArchive, AuditError, BackfillReport};
+use super::archive::{AuditArchive, AuditError, BackfillReport, DIRECTORY};
 use crate::cluster::ClusterHandle;
 use crate::peers::PeerSessions;
+use crate::retention_clock::RetentionClock;
 use crate::threads::run_blocking;
 
 /// Interval between copies of new audit records to disk. Each copy costs one fsync.
@@ -42,9 +44,10 @@ pub struct AuditMaintenance {
 }
 
 impl AuditMaintenance {
-    /// Runs until the member stops.
-    pub async fn run(self) {
-        tokio::join!(self.keep_archiving(), self.keep_fetching(), self.keep_expiring());
+    /// Runs until the member stops. `data_dir` is the member's data directory.
+    pub async fn run(self, data_dir: PathBuf) {
+        let time = RetentionClock::load(&data_dir.join(DIRECTORY), self.clock.now());
+        tokio::join!(self.keep_archiving(), self.keep_fetching(), self.keep_expiring(time));
     }
 
     async fn keep_archiving(&self) {
@@ -157,10 +160,15 @@ impl AuditMaintenance {
         false
     }
 
-    async fn keep_expiring(&self) {
+    async fn keep_expiring(&self, mut time: RetentionClock) {
         loop {
             sleep(RETENTION_INTERVAL).await;
-            if let Err(error) = self.expire().await {
+            // A clock that jumps ahead by years must not erase the audit log.
+            let clock = self.clock;
+            let now;
+            (now, time) =
+                run_blocking(move || (time.advance(clock.timestamp(), clock.now()), time)).await;
+            if let Err(error) = self.expire(now).await {
                 tracing::error!(%error, "cannot delete expired audit records");
             }
         }
@@ -170,10 +178,9 @@ impl AuditMaintenance {
     ///
     /// # Errors
     /// If the archive is inaccessible, or the last expired block is corrupt.
-    pub async fn expire(&self) -> Result<(), AuditError> {
+    pub async fn expire(&self, now: Timestamp) -> Result<(), AuditError> {
         if self.cluster.status().is_leader() {
             let (blocks, retention) = (self.archived_blocks(), self.retention);
-            let now = self.clock.timestamp();
             let find_anchor = move |archive: &AuditArchive| -> Result<_, AuditError> {
                 let summaries = blocks.filter_map(|number| archive.summary(number).transpose());
                 let summaries = summaries.collect::<Result<Vec<_>, _>>()?;

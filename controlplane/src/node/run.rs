@@ -423,7 +423,7 @@ fn start_audit(
     let (cluster, peers, retention) = (cluster.clone(), peers.clone(), config.audit.retention());
     let maintenance =
         AuditMaintenance { archive: archive.clone(), cluster, peers, clock, retention };
-    tokio::spawn(maintenance.run());
+    tokio::spawn(maintenance.run(config.data_dir.clone()));
     Ok(archive)
 }
 

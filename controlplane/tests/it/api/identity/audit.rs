@@ -104,14 +104,14 @@ fn archived_records_are_exported_until_they_expire() {
         retention: AuditRetention { age: Millis(u64::MAX), bytes },
     };
     append(&member, 400);
-    member.runtime.spawn(maintenance(u64::MAX).run());
+    member.runtime.spawn(maintenance(u64::MAX).run(member.data.clone()));
     eventually(|| (member.state().audit().archived().sequence == 128).then_some(()));
     let head = member.state().audit().head();
     let export = member.get("/audit/export").expect(200);
     assert_eq!(end_of(String::from_utf8_lossy(&export.body).lines()), head);
     assert_eq!(record_of(&member, &export).result, AuditResult::Success);
 
-    member.runtime.block_on(maintenance(0).expire()).unwrap();
+    member.runtime.block_on(maintenance(0).expire(member.clock.timestamp())).unwrap();
     let verified = member.get("/audit/verify").expect(200).json;
     assert_eq!(verified["anchor"]["sequence"], 128);
     assert!(verified["problem"].is_null(), "{verified}");
