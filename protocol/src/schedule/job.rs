@@ -4,12 +4,14 @@ use serde::{Deserialize, Serialize};
 
 use super::cron::CronTimes;
 use super::run::{RunKey, RunState, ScheduleRun};
-use super::spec::{MissedRunPolicy, OverlapPolicy, ScheduleSettings};
+use super::spec::{MissedRunPolicy, OverlapPolicy, ScheduleAction, ScheduleSettings};
 use crate::limits::SCHEDULE_DELAY_S_MAX;
 use crate::{Digest, Millis, ObjectId, Timestamp, VmId};
 
 /// An attempt that would start later than this is subject to the missed-run policy.
 const LATE_AFTER: Millis = Millis(300_000);
+/// A clock that steps back by more than this is being corrected. The value is that of cron(8).
+const CORRECTION_AFTER: Millis = Millis(3 * 3_600_000);
 /// Maximum number of due times that one step examines. The next step continues with the rest.
 const DUE_PER_STEP_MAX: usize = 2_000;
 const LATE: &str = "could not start in time, because of an outage or a migration";
@@ -32,6 +34,14 @@ pub struct ScheduledJob<'a> {
 }
 
 impl ScheduledJob<'_> {
+    /// Whether `at` is so far after `now` that one of them is from a wrong clock. A job waits out
+    /// a smaller difference, so that it repeats no run.
+    fn is_future(&self, at: Timestamp, now: Timestamp) -> bool {
+        // A backup does less harm when it is repeated than when it is left out.
+        let is_backup = matches!(self.settings.action, ScheduleAction::Backup { .. });
+        at > now + if is_backup { LATE_AFTER } else { CORRECTION_AFTER }
+    }
+
     /// The jitter is constant for a job, so that its runs keep their interval.
     fn jitter(&self) -> Millis {
         let vm = self.vm.map(|vm| *vm.as_bytes()).unwrap_or_default();
@@ -97,6 +107,9 @@ pub struct JobState {
     since: Timestamp,
     /// All due times up to this one are recorded.
     through: Timestamp,
+    /// The value of `through` before the clock was set back, until the clock reaches it again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    set_back_from: Option<Timestamp>,
     /// The latest request to run now that was handled.
     requested_at: Option<Timestamp>,
     current: Option<ScheduleRun>,
@@ -123,10 +136,7 @@ impl JobState {
         attempt: AttemptStatus,
     ) -> JobActions {
         let mut actions = JobActions::default();
-        if job.since > self.since {
-            // A clock that was wrong may have left `through` in the far future.
-            (self.since, self.through) = (job.since, self.through.min(now).max(job.since));
-        }
+        self.follow_clock(job, now);
         if self.is_running() {
             self.check_attempt(job.settings, now, attempt, &mut actions);
         }
@@ -151,6 +161,24 @@ impl JobState {
     pub fn cancel(&mut self, now: Timestamp, reason: &str) -> Vec<ScheduleRun> {
         let runs = self.current.take().into_iter().chain(self.queued.take());
         runs.map(|run| abandon(run, RunState::Missed, now, reason)).collect()
+    }
+
+    /// Adapts the stored times to a new `since`, and to a clock that was corrected.
+    fn follow_clock(&mut self, job: &ScheduledJob<'_>, now: Timestamp) {
+        if job.since != self.since {
+            (self.since, self.through) = (job.since, self.through.min(now).max(job.since));
+        }
+        if job.is_future(self.through, now) {
+            self.set_back_from = Some(self.through);
+            (self.through, self.attempt_at) = (now, self.attempt_at.min(now));
+        } else if let Some(earlier) = self.set_back_from.take_if(|earlier| *earlier <= now)
+            && job.times.after(self.through).next().is_some_and(|due| due < earlier)
+        {
+            // The clock has jumped forward again, over runs that are already recorded.
+            self.through = earlier;
+        }
+        // The control plane withdraws a request from the future, which would mask all later ones.
+        self.requested_at.take_if(|at| *at > now + LATE_AFTER && job.requested_at < Some(*at));
     }
 
     fn check_attempt(
@@ -277,7 +305,6 @@ mod tests {
     use RunState::{Failed, Missed, Pending, Running, Skipped, Succeeded};
     use uuid::Uuid;
 
-    use super::super::spec::ScheduleAction;
     use super::*;
 
     fn hourly() -> ScheduleSettings {
@@ -344,6 +371,18 @@ mod tests {
     #[test]
     fn clock_that_steps_back_repeats_no_run() {
         assert_eq!(simulate(&hourly(), (0..70).chain(0..=120), 1).0, [60, 120]);
+    }
+
+    #[test]
+    fn runs_resume_at_once_after_a_clock_was_two_days_ahead() {
+        let minutes = (0..70).chain([2_950]).chain(71..=2_940);
+        assert_eq!(simulate(&hourly(), minutes, 1).0, Vec::from_iter((60..=2_940).step_by(60)));
+    }
+
+    #[test]
+    fn clock_that_was_behind_records_no_finished_run_as_missed() {
+        let (starts, runs) = simulate(&hourly(), (0..302).chain([10]).chain(303..362), 1);
+        assert_eq!((starts.len(), runs), (6, vec![Succeeded; 6]));
     }
 
     #[test]
