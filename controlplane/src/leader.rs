@@ -26,7 +26,7 @@ use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::wire::telemetry::trace::VmTrace;
-use novacron_protocol::{Generation, HostId, LogIndex, MemberId, Millis, Term, Timestamp, UtcTime};
+use novacron_protocol::{Generation, HostId, LogIndex, MemberId, Term};
 use novacron_transport::{ClusterAuthority, Session, SessionError};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -60,10 +60,6 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 const CONFIRMATION_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum number of desired sets signed per pass, so that a new leader keeps renewing leases.
 const DESIRED_SETS_PER_PASS: usize = 512;
-
-/// A new leader logs an error if its clock is more than this far behind the newest timestamp in the
-/// replicated state.
-const SKEW_MAX: Millis = Millis(60_000);
 
 /// A message from an agent, with the host and session that it came from.
 #[derive(Debug)]
@@ -212,7 +208,6 @@ impl LeaderTerm<'_> {
     ) {
         let mut states = ThrottledWatch::new(self.leader.raft.state(), RECONCILE_INTERVAL_MIN);
         let mut progress = self.leader.raft.progress();
-        check_clock(self.leader.clock.timestamp(), states.current().clock());
         while status.has_changed().is_ok() && self.is_current(*status.borrow_and_update()) {
             self.needs_reconcile = false;
             let state = states.current().clone();
@@ -410,21 +405,6 @@ impl LeaderTerm<'_> {
             }
         }
         self.needs_reconcile |= !self.sending.is_empty() || !self.outdated.is_empty();
-    }
-}
-
-/// Logs an error if this member's clock is far behind the newest timestamp in the replicated state.
-/// This can happen if an earlier leader's clock was ahead, because replicated timestamps never go
-/// backwards.
-fn check_clock(local: Timestamp, cluster: Timestamp) {
-    if cluster - local > SKEW_MAX {
-        let (local, cluster) = (UtcTime(local), UtcTime(cluster));
-        tracing::error!(
-            %local, %cluster,
-            "this member's clock is behind the cluster time; synchronize the clocks of all \
-             members. Until it catches up, join tokens count as expired and operations do not \
-             time out"
-        );
     }
 }
 

@@ -100,11 +100,11 @@ impl BackupAttempt {
             let found = repository.find_parent(&self.vm.id.to_string(), progress)?;
             parents.extend(found.and_then(|manifest| self.with_metadata(manifest)));
         }
-        let parent = parents.into_iter().max_by_key(|(_, metadata)| metadata.taken_at);
+        let parent = parents.into_iter().max_by_key(|(_, metadata)| metadata.sequence());
         let point = parent.as_ref().filter(|_| !request.full).map(|(_, metadata)| metadata.point);
         let tracking = Tracking { consumer: request.repository.to_string(), parent: point };
         let capture = self.copier.capture(&self.vm, &tracking, &self.cancel)?;
-        let metadata = self.describe(&capture);
+        let metadata = self.describe(&capture, parent.as_ref().map(|(_, metadata)| metadata));
         metadata.check()?;
         let parent = parent.as_ref().map(|(manifest, _)| manifest);
         if let Err(error) = self.write(&repository, &capture, &metadata, parent, progress) {
@@ -137,7 +137,7 @@ impl BackupAttempt {
         (metadata.origin.vm == self.vm.id).then_some((manifest, metadata))
     }
 
-    fn describe(&self, capture: &Capture) -> BackupMetadata {
+    fn describe(&self, capture: &Capture, parent: Option<&BackupMetadata>) -> BackupMetadata {
         let mut spec = self.vm.spec.clone();
         spec.cloud_init.user_data = None;
         spec.cloud_init.user_data_secret = None;
@@ -152,6 +152,7 @@ impl BackupAttempt {
         BackupMetadata {
             origin: self.request.origin.clone(),
             taken_at: capture.at,
+            sequence: Some(BackupMetadata::sequence_after(parent, capture.at)),
             point: capture.point,
             spec,
             pin: self.vm.pin.clone(),

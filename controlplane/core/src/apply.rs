@@ -171,6 +171,7 @@ impl Transaction<'_> {
             C::Recover { survivor, last } => self.recover(*survivor, *last),
             C::Disarm { reason } => self.disarm(reason),
             C::Arm => self.arm(),
+            C::CorrectTime { to } => Ok(self.correct_time(*to)),
             C::Upgrade { to } => self.finalize_upgrade(*to),
         }
     }

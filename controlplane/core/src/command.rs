@@ -181,6 +181,7 @@ impl Command {
                 | ScheduleCommand::Review { .. }
                 | ScheduleCommand::Step { .. }
                 | ScheduleCommand::Report { .. }
+                | ScheduleCommand::MarkMissing { .. }
                 | ScheduleCommand::CloseTarget { .. },
             ) => Version::FIRST,
             Self::Upgrade(

@@ -82,6 +82,9 @@ use crate::store::{DEFAULT_PROJECT, Store};
 pub struct State {
     pub(crate) applied: LogIndex,
     pub(crate) clock: Timestamp,
+    /// The highest time from which `clock` was set back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) clock_peak: Option<Timestamp>,
     pub(crate) cluster: Option<ClusterIdentity>,
     pub(crate) version: Version,
     pub(crate) resources: Resources,
@@ -142,7 +145,7 @@ impl State {
         self.applied
     }
 
-    /// The latest timestamp of any applied command. It never decreases.
+    /// The latest timestamp of any applied command. It goes back only when it is corrected.
     pub fn clock(&self) -> Timestamp {
         self.clock
     }

@@ -38,6 +38,9 @@ pub struct BackupMetadata {
     pub origin: BackupOrigin,
     /// The instant that the disks reflect.
     pub taken_at: Timestamp,
+    /// See [`Self::sequence`]. `None` in the backups of release 0.2.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
     /// Identifies the dirty bitmaps that track the changes since that instant.
     pub point: ObjectId,
     /// The VM's spec without its user-data, which is in [`USER_DATA_ATTACHMENT`].
@@ -50,6 +53,17 @@ pub struct BackupMetadata {
 }
 
 impl BackupMetadata {
+    /// Orders the backups of a VM in one repository, whatever the clocks of its hosts showed.
+    pub fn sequence(&self) -> u64 {
+        self.sequence.unwrap_or(self.taken_at.0)
+    }
+
+    /// Returns the sequence number of a backup that follows `parent`. It is at least the time in
+    /// milliseconds, so that a backup whose parent is unknown still has a sensible place.
+    pub fn sequence_after(parent: Option<&Self>, taken_at: Timestamp) -> u64 {
+        taken_at.0.max(parent.map_or(0, |parent| parent.sequence().saturating_add(1)))
+    }
+
     /// Encodes the metadata for a manifest.
     pub fn to_bytes(&self) -> Vec<u8> {
         tagged::encode(self).expect("backup metadata always encodes")
@@ -227,7 +241,8 @@ pub enum BackupState {
 #[derive(strum::Display, strum::VariantArray, utoipa::ToSchema)]
 #[strum(serialize_all = "kebab-case")]
 pub enum CoverageStatus {
-    /// The latest backup, or the VM if it has none, is older than the recovery point objective.
+    /// The latest backup, or the VM if it has none, is older than the recovery point objective, or
+    /// the VM's host has not reported a scheduled backup that was due.
     Overdue,
     /// The latest backup in a repository is failed or damaged.
     Failing,

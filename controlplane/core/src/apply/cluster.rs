@@ -4,6 +4,7 @@ mod drill;
 mod join;
 mod recovery;
 mod restore;
+mod time;
 mod upgrade;
 
 use novacron_protocol::wire::hello::Peer;

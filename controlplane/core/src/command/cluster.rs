@@ -47,6 +47,8 @@ pub enum ClusterCommand {
     Arm,
     /// Finalizes an upgrade, and raises the cluster version to one that all members support.
     Upgrade { to: Version },
+    /// Sets the cluster's time back after a leader's clock was ahead.
+    CorrectTime { to: Timestamp },
 }
 
 impl ClusterCommand {
@@ -62,6 +64,7 @@ impl ClusterCommand {
             | Self::Recover { .. }
             | Self::Disarm { .. }
             | Self::Arm
+            | Self::CorrectTime { .. }
             | Self::Upgrade { .. } => Version::FIRST,
         }
     }

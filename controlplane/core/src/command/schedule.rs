@@ -16,6 +16,8 @@ pub enum ScheduleCommand {
     Step { schedule: ObjectId, old: Box<JobState>, new: Box<JobState>, runs: Vec<ScheduleRun> },
     /// Records the runs that an agent reported.
     Report { host: HostId, reports: Vec<RunReport> },
+    /// Records for each VM the due time of a run that its host should have reported by now.
+    MarkMissing { schedule: ObjectId, runs: Vec<(VmId, Timestamp)> },
     /// Records the runs that a host had not reported when a VM left it, unless the host has since
     /// reported more than `through`.
     CloseTarget {

@@ -1,11 +1,11 @@
 //! The checks behind the table of conditions. Each describes a resource that is in its condition.
 
-use novacron_protocol::Millis;
 use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::group::InstanceHealth;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::network::NetworkSpec;
 use novacron_protocol::vm::{TargetState, VmState, VmStatus};
+use novacron_protocol::{Millis, UtcTime};
 
 use super::{Condition, Survey};
 use crate::constraints::rules::violations_of;
@@ -24,6 +24,8 @@ use crate::store::Object;
 const INSTANCES_MAX: usize = 5;
 /// Time that a transfer may take beyond two intervals before a replica counts as stale.
 const REPLICA_GRACE: Millis = Millis(5 * 60_000);
+/// Time for a host that has reconnected to report the runs of its schedules.
+const REPORT_GRACE: Millis = Millis(60_000);
 
 pub(super) fn member_unreachable(_: &Survey<'_>, member: &Member) -> Option<String> {
     member.status.unreachable_since.map(|_| format!("{member} is unreachable"))
@@ -192,7 +194,7 @@ pub(super) fn image_unsafe(survey: &Survey<'_>, image: &Image) -> Option<String>
         .then(|| format!("{image} is not stored on a quorum of members"))
 }
 
-pub(super) fn failed_schedules(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
+pub(super) fn failed_schedules(Survey { state, now, .. }: &Survey<'_>) -> Vec<Condition> {
     let oversized = state.oversized_schedules();
     let active = state.schedules().filter(|(schedule, _)| !schedule.spec.settings.paused);
     let conditions = active.filter_map(|(schedule, activity)| {
@@ -203,7 +205,14 @@ pub(super) fn failed_schedules(Survey { state, .. }: &Survey<'_>) -> Vec<Conditi
                  limit; move some VMs to another host"
             ),
             (None, None) if activity.has_failed() => format!("the latest run of {schedule} failed; see `novacron schedule history`"),
-            (None, None) => return None,
+            (None, None) => activity.targets.iter().find_map(|(vm, target)| {
+                let (due, vm) = (UtcTime(target.missing?), state.vm(*vm)?);
+                // An unreachable host has a condition of its own, and reports its runs when it returns.
+                let host = state.host_of(vm).filter(|host| {
+                    host.is_connected() && host.status.connectivity_since + REPORT_GRACE <= *now
+                })?;
+                Some(format!("{schedule} was due for {vm} at {due}, but {host} has not run it"))
+            })?,
         };
         Some(Condition::of(schedule, message))
     });

@@ -15,7 +15,9 @@ use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
-use crate::command::{Command, FederationCommand, HostCommand, OperationCommand, VmCommand};
+use crate::command::{
+    ClusterCommand, Command, FederationCommand, HostCommand, OperationCommand, VmCommand,
+};
 use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
 use crate::controllers::locked_keys::LockedKeys;
@@ -188,6 +190,9 @@ impl FleetController {
         commands.extend(self.replica_placer.placements(now, &mut plan));
         commands.extend(drains(state, at, &withheld));
         commands.extend(expiries(state, at));
+        if state.is_ahead_of(at) {
+            commands.push(ClusterCommand::CorrectTime { to: at }.into());
+        }
         if state.late_reservations(at).next().is_some() {
             commands.push(FederationCommand::Reservation(ReservationCommand::Expire).into());
         }

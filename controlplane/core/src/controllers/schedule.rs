@@ -1,17 +1,22 @@
 //! The leader's part in schedules: its own jobs, reviews, and the runs of VMs that left a host.
 
+use std::collections::BTreeMap;
+
 use novacron_protocol::schedule::{
     AttemptStatus, CronTimes, RunKey, RunState, ScheduleRun, ScheduledJob,
 };
 use novacron_protocol::{Millis, Timestamp, VmId};
 
 use crate::command::ScheduleCommand;
-use crate::resources::backup::schedule::Schedule;
+use crate::resources::backup::schedule::{Schedule, ScheduleActivity};
 use crate::state::State;
 
 /// Time that a host gets to report its last runs after a VM has left it.
 const REPORT_GRACE: Millis = Millis(60_000);
 const TARGETS_PER_PASS: usize = 64;
+/// A host reports a run when it becomes due. One that it has not reported after this time is missing.
+const MISSING_AFTER: Millis = Millis(600_000);
+const MISSING_PER_PASS: usize = 1_024;
 /// Maximum number of missed runs that are counted for an ended target: ten weeks of one per minute.
 const UNREPORTED_MAX: usize = 100_000;
 
@@ -41,7 +46,10 @@ pub fn reconcile(
             let missed = unreported_runs(times, through, ended).filter(|_| applies);
             (ScheduleCommand::CloseTarget { schedule: id, ended, through, missed }, None)
         });
-        return commands.collect();
+        let runs = if settings.paused { Vec::new() } else { missing_runs(activity, times, now) };
+        let mark = (!runs.is_empty())
+            .then_some((ScheduleCommand::MarkMissing { schedule: id, runs }, None));
+        return commands.chain(mark).collect();
     }
     let job = ScheduledJob {
         schedule: id,
@@ -60,6 +68,23 @@ pub fn reconcile(
     }
     let old = Box::new(activity.job.clone());
     vec![(ScheduleCommand::Step { schedule: id, old, new, runs: actions.records }, actions.start)]
+}
+
+/// Finds the VMs whose next run is newly missing, each with its due time.
+fn missing_runs(
+    activity: &ScheduleActivity,
+    times: &CronTimes,
+    now: Timestamp,
+) -> Vec<(VmId, Timestamp)> {
+    // Evaluating an expression is slow, and most VMs had their last run at the same time.
+    let mut next_after = BTreeMap::new();
+    let unmarked = activity.targets.iter().filter(|(_, target)| target.missing.is_none());
+    let missing = unmarked.filter_map(|(vm, target)| {
+        let due =
+            (*next_after.entry(target.through).or_insert_with_key(|at| times.after(*at).next()))?;
+        (due + MISSING_AFTER <= now).then_some((*vm, due))
+    });
+    missing.take(MISSING_PER_PASS).collect()
 }
 
 fn unreported_runs(

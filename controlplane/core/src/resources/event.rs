@@ -82,6 +82,9 @@ pub enum EventKind {
     /// The cluster was restored from a backup.
     #[strum(to_string = "cluster.restored")]
     ClusterRestored,
+    /// The cluster's time was set back after a leader's clock had been ahead.
+    #[strum(to_string = "cluster.time-corrected")]
+    ClusterTimeCorrected,
     /// A single member formed a new cluster after the loss of quorum.
     #[strum(to_string = "cluster.recovered")]
     ClusterRecovered,

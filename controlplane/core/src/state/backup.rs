@@ -1,6 +1,6 @@
 //! Queries of the backup catalog, and the backup coverage of VMs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::backup::catalog::{BackupState, CoverageStatus, DesiredBackup};
 use novacron_protocol::{HostId, Millis, ObjectId, Timestamp, VmId};
@@ -15,7 +15,7 @@ impl State {
         self.resources.backups.get(id)
     }
 
-    /// The backups of a VM in any state, oldest first. They outlive the VM.
+    /// The backups of a VM in any state, by the clocks of its hosts. They outlive the VM.
     pub fn backups_of(&self, vm: VmId) -> impl DoubleEndedIterator<Item = &Backup> {
         let [first, last] = [0, u64::MAX].map(|ms| BackupKey::Vm(vm, Timestamp(ms)));
         self.resources.backups.with_keys(first..=last)
@@ -35,7 +35,16 @@ impl State {
     /// Returns the newest complete backup of a VM. The original is preferred to its copies.
     pub fn latest_backup(&self, vm: VmId) -> Option<&Backup> {
         let is_complete = |backup: &&Backup| backup.state() == BackupState::Complete;
-        let latest = self.backups_of(vm).rfind(is_complete)?;
+        let newest = last_by_repository(self.backups_of(vm).filter(is_complete));
+        // Sequence numbers compare only within a repository. A copy shares its original's number.
+        let is_superseded = |backup: &Backup| {
+            newest.values().any(|other| {
+                other.sequence() > backup.sequence()
+                    && self.backup_at(other.spec.repository, backup.spec.manifest).is_some()
+            })
+        };
+        let current = newest.values().copied().filter(|backup| !is_superseded(backup));
+        let latest = current.max_by_key(|backup| backup.credible_time())?;
         self.backup(latest.spec.manifest).filter(is_complete).or(Some(latest))
     }
 
@@ -65,10 +74,16 @@ impl State {
     /// Returns a failed or damaged backup of a VM that no later backup in the same repository has
     /// made up for.
     pub fn unresolved_backup_failure(&self, vm: VmId) -> Option<&Backup> {
-        let mut seen = BTreeSet::new();
-        let finished = self.backups_of(vm).rev().filter(|backup| backup.status.job.is_none());
-        let mut latest = finished.filter(|backup| seen.insert(backup.spec.repository));
-        latest.find(|backup| backup.status.error.is_some())
+        let stored = last_by_repository(self.backups_of(vm).filter(|it| it.sequence().is_some()));
+        let is_unresolved = |backup: &&Backup| {
+            let Some(last) = stored.get(&backup.spec.repository) else { return true };
+            match backup.status.reported_in.zip(last.status.reported_in) {
+                _ if backup.sequence().is_some() => backup.meta.id == last.meta.id,
+                Some((failed, succeeded)) => failed > succeeded,
+                None => backup.time() > last.credible_time(),
+            }
+        };
+        self.backups_of(vm).filter(|backup| backup.status.error.is_some()).rfind(is_unresolved)
     }
 
     /// Lists [`Self::unresolved_backup_failure`] for each existing VM that has one.
@@ -87,13 +102,15 @@ impl State {
 
     fn age_beyond_rpo(&self, vm: &Vm, at: Timestamp) -> Option<Millis> {
         let objective = vm.spec.rpo.filter(|_| vm.status.restore.is_none())?.0;
-        let age = at - self.latest_backup(vm.meta.id).map_or(vm.meta.created_at, Backup::time);
+        let age =
+            at - self.latest_backup(vm.meta.id).map_or(vm.meta.created_at, Backup::credible_time);
         (age > objective).then_some(age)
     }
 
     /// Rates how well backups protect `vm` at time `at`.
     pub fn backup_coverage(&self, vm: &Vm, at: Timestamp) -> CoverageStatus {
-        if self.age_beyond_rpo(vm, at).is_some() {
+        let misses_run = self.backup_targets(vm).any(|target| target.missing.is_some());
+        if misses_run || self.age_beyond_rpo(vm, at).is_some() {
             CoverageStatus::Overdue
         } else if self.unresolved_backup_failure(vm.meta.id).is_some() {
             CoverageStatus::Failing
@@ -115,4 +132,14 @@ impl State {
             Some(Some(host)) => format!("{host} is {}", host.status.connectivity),
         }
     }
+}
+
+/// Selects the backup with the highest sequence number in each repository.
+fn last_by_repository<'a>(all: impl Iterator<Item = &'a Backup>) -> BTreeMap<ObjectId, &'a Backup> {
+    let mut last = BTreeMap::new();
+    for backup in all {
+        let known = last.entry(backup.spec.repository).or_insert(backup);
+        *known = std::cmp::max_by_key(*known, backup, |it| it.sequence());
+    }
+    last
 }

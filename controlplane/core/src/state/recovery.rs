@@ -264,7 +264,8 @@ impl State {
             project: plan.meta.project.clone(),
             name: plan.meta.name.clone(),
             epoch: *epoch,
-            sequence: (self.clock, self.applied),
+            // The peer ignores a report whose sequence goes back.
+            sequence: (self.clock.max(self.clock_peak.unwrap_or_default()), self.applied),
             mappings: plan.spec.mappings.clone(),
             claims: self.plan_claims(plan),
             side,

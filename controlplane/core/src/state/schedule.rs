@@ -13,7 +13,9 @@ use novacron_protocol::{HostId, Millis, Name, ObjectId, VmId};
 use super::State;
 use super::selection::VmFilter;
 use crate::rejection::Rejection;
-use crate::resources::backup::schedule::{Schedule, ScheduleActivity, ScheduleReview};
+use crate::resources::backup::schedule::{
+    Schedule, ScheduleActivity, ScheduleReview, ScheduleTarget,
+};
 use crate::resources::vm::Vm;
 use crate::store::DEFAULT_PROJECT;
 
@@ -71,12 +73,19 @@ impl State {
 
     /// Whether a backup schedule that is neither paused nor blocked selects `vm`.
     pub fn has_backup_schedule(&self, vm: &Vm) -> bool {
-        self.resources.schedules.with_key(&vm.meta.project).any(|schedule| {
-            let activity = self.schedule_activity(schedule.meta.id);
-            matches!(schedule.spec.settings.action, ScheduleAction::Backup { .. })
-                && !schedule.spec.settings.paused
-                && activity.is_some_and(|it| it.targets.contains_key(&vm.meta.id))
-        })
+        self.backup_targets(vm).next().is_some()
+    }
+
+    /// The entries for `vm` in the backup schedules that are neither paused nor blocked.
+    pub(crate) fn backup_targets<'a>(
+        &'a self,
+        vm: &'a Vm,
+    ) -> impl Iterator<Item = &'a ScheduleTarget> {
+        let active = self.resources.schedules.with_key(&vm.meta.project).filter(|schedule| {
+            let settings = &schedule.spec.settings;
+            matches!(settings.action, ScheduleAction::Backup { .. }) && !settings.paused
+        });
+        active.filter_map(|it| self.schedule_activity(it.meta.id)?.targets.get(&vm.meta.id))
     }
 
     /// The repositories to which `host` makes scheduled backups. May contain duplicates.

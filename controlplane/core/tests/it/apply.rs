@@ -4,6 +4,7 @@ mod admission;
 mod alerts;
 pub(crate) mod backups;
 pub(crate) mod ca_rotation;
+mod clocks;
 mod disk_moves;
 mod drills;
 mod host_choice;

@@ -32,21 +32,27 @@ pub(super) fn expired(
     let all_protected = protected_manifests(state);
     let describe = |id: &str| {
         if let Some((cluster, at)) = parse_control_plane_id(id) {
-            return Some((cluster.to_owned(), at, false));
+            let candidate =
+                RetentionCandidate { sequence: at.0, created_ms: at.0, protected: false };
+            return Some((cluster.to_owned(), candidate, None));
         }
         let backup = state.backup_at(repository, id.parse().ok()?)?;
-        let vm = backup.spec.origin.vm;
-        let protected = all_protected.contains(&backup.spec.manifest);
+        let candidate = RetentionCandidate {
+            sequence: backup.sequence()?,
+            created_ms: backup.time().0,
+            protected: all_protected.contains(&backup.spec.manifest),
+        };
         (backup.state() == BackupState::Complete)
-            .then(|| (vm.to_string(), backup.time(), protected))
+            .then(|| (backup.spec.origin.vm.to_string(), candidate, backup.status.reported_in))
     };
-    let mut groups = BTreeMap::<String, (Vec<&String>, Vec<RetentionCandidate>)>::new();
+    let mut groups = BTreeMap::<String, (Vec<_>, Vec<RetentionCandidate>)>::new();
     for id in listed {
-        // A backup from a host with a wrong clock must not displace the newest real one.
-        if let Some((group, at, protected)) = describe(id).filter(|it| it.1.0 < now.0 + DAY_MS) {
+        // A backup from a host with a wrong clock must not take up a day, month or year.
+        let described = describe(id).filter(|(_, it, _)| it.created_ms < now.0 + DAY_MS);
+        if let Some((group, candidate, reported_in)) = described {
             let (ids, candidates) = groups.entry(group).or_default();
-            ids.push(id);
-            candidates.push(RetentionCandidate { created_ms: at.0, protected });
+            ids.push((id, reported_in));
+            candidates.push(candidate);
         }
     }
     let counts = settings.retention;
@@ -61,7 +67,10 @@ pub(super) fn expired(
     let mut expired = BTreeSet::new();
     for (ids, candidates) in groups.into_values() {
         let kept = policy.keep(&candidates, &TimeZone::UTC);
-        for ((id, candidate), is_kept) in ids.into_iter().zip(candidates).zip(kept) {
+        // A host that finds no parent takes the sequence number from its clock.
+        let reported_last = ids.iter().filter_map(|(_, reported_in)| *reported_in).max();
+        for (((id, reported_in), candidate), is_kept) in ids.into_iter().zip(candidates).zip(kept) {
+            let is_kept = is_kept || (reported_in.is_some() && reported_in == reported_last);
             if !is_kept && candidate.created_ms + lock_ms <= now.0 {
                 expired.insert(id.clone());
             }

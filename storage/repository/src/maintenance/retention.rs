@@ -24,7 +24,9 @@ pub struct RetentionPolicy {
 /// A complete backup, as far as retention is concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionCandidate {
-    /// Unix milliseconds.
+    /// Decides which of two backups is newer.
+    pub sequence: u64,
+    /// Unix milliseconds. It only assigns the backup to a period, because the clock may be wrong.
     pub created_ms: u64,
     /// A protected backup is always kept, and counts towards no rule.
     pub protected: bool,
@@ -42,7 +44,7 @@ impl RetentionPolicy {
         let keep_all = *self == Self::default();
         let mut keep: Vec<bool> = backups.iter().map(|it| keep_all || it.protected).collect();
         let mut newest_first: Vec<usize> = (0..backups.len()).filter(|&it| !keep[it]).collect();
-        newest_first.sort_by_key(|&index| Reverse((backups[index].created_ms, index)));
+        newest_first.sort_by_key(|&index| Reverse((backups[index].sequence, index)));
         for &index in newest_first.iter().take(self.last as usize) {
             keep[index] = true;
         }

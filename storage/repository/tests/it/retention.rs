@@ -18,11 +18,14 @@ const TIMES: [&str; 7] = [
 /// Returns the positions in [`TIMES`] that are kept.
 fn kept(rules: [u32; 5], offset_hours: i8, protected: &[usize]) -> Vec<usize> {
     let [last, daily, weekly, monthly, yearly] = rules;
-    let backups =
-        Vec::from_iter(TIMES.iter().enumerate().map(|(index, time)| RetentionCandidate {
-            created_ms: time.parse::<Timestamp>().unwrap().as_millisecond() as u64,
+    let backups = Vec::from_iter(TIMES.iter().enumerate().map(|(index, time)| {
+        let created_ms = time.parse::<Timestamp>().unwrap().as_millisecond() as u64;
+        RetentionCandidate {
+            sequence: created_ms,
+            created_ms,
             protected: protected.contains(&index),
-        }));
+        }
+    }));
     let keep = RetentionPolicy { last, daily, weekly, monthly, yearly }
         .keep(&backups, &TimeZone::fixed(tz::offset(offset_hours)));
     (0..TIMES.len()).filter(|&index| keep[index]).collect()
@@ -51,4 +54,15 @@ fn protected_backups_are_kept_in_addition() {
 #[test]
 fn an_empty_policy_keeps_everything() {
     assert_eq!(kept([0; 5], 0, &[]).len(), TIMES.len());
+}
+
+#[test]
+fn the_backups_made_last_are_kept_whatever_their_dates() {
+    let backups = [(1, 100), (2, 900), (3, 101), (4, 5)].map(|(sequence, day)| {
+        RetentionCandidate { sequence, created_ms: day * 86_400_000, protected: false }
+    });
+    let none = RetentionPolicy::default();
+    for policy in [RetentionPolicy { last: 2, ..none }, RetentionPolicy { daily: 2, ..none }] {
+        assert_eq!(policy.keep(&backups, &TimeZone::UTC), [false, false, true, true]);
+    }
 }

@@ -66,8 +66,10 @@ impl Transaction<'_> {
             started_at: self.clock,
         };
         let message = format!("backup of {vm} started");
-        let latest =
-            self.backups_of(new.vm).rfind(|it| is_sibling(it) && it.status.metadata.is_some());
+        let latest = self
+            .backups_of(new.vm)
+            .filter(|it| is_sibling(it) && it.status.metadata.is_some())
+            .max_by_key(|it| it.sequence());
         let parent = latest.map(|backup| backup.spec.manifest);
         let mut backup = self.new_backup(repository, id, &origin)?;
         backup.spec.protected = protected;
@@ -160,7 +162,9 @@ impl Transaction<'_> {
             self.set_backup_job(id, None);
             self.end_operation(job.operation, OperationStatus::Done);
         }
+        let (index, now) = (self.applied, self.clock);
         self.modify::<BackupSpec, _>(id, |_, status| {
+            (status.reported_in, status.known_since) = (Some(index), Some(now));
             if status.metadata.is_none() {
                 (status.metadata, status.error) = (Some(Arc::new(data.clone())), None);
             }
@@ -172,7 +176,9 @@ impl Transaction<'_> {
 
     fn fail_backup(&mut self, id: ObjectId, reason: &str) {
         self.set_backup_job(id, None);
+        let index = self.applied;
         let owner = self.modify::<BackupSpec, _>(id, |spec, status| {
+            status.reported_in = Some(index);
             (spec.protected, status.error) = (false, Some(reason.to_owned()));
             (spec.origin.vm, spec.repository)
         });
@@ -187,7 +193,9 @@ impl Transaction<'_> {
     fn drop_old_failures(&mut self, vm: VmId, repository: ObjectId) {
         let is_failure =
             |it: &&Backup| it.spec.repository == repository && it.state() == BackupState::Failed;
-        let old = self.backups_of(vm).rev().filter(is_failure).skip(FAILURES_RETAINED);
+        let mut failures = Vec::from_iter(self.backups_of(vm).filter(is_failure));
+        failures.sort_by_key(|backup| backup.status.reported_in);
+        let old = failures.into_iter().rev().skip(FAILURES_RETAINED);
         let old: Vec<ObjectId> = old.map(|backup| backup.meta.id).collect();
         for id in old {
             self.resources.backups.remove(id);
@@ -297,6 +305,7 @@ impl Transaction<'_> {
         };
         let Ok(mut backup) = entry else { return false };
         (backup.status.metadata, backup.status.error) = (Some(Arc::new(metadata.clone())), None);
+        backup.status.known_since = Some(self.clock);
         self.put(backup);
         true
     }

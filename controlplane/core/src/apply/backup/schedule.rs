@@ -23,6 +23,9 @@ use crate::resources::backup::schedule::{
 use crate::resources::event::EventKind;
 use crate::store::Manifest;
 
+/// A run that is reported this long before it is due comes from a wrong clock.
+const EARLY_MAX: Millis = Millis(300_000);
+
 impl Lifecycle for ScheduleSpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
         let count = tx.resources.schedules.with_key(&new.project).count();
@@ -73,10 +76,17 @@ impl Transaction<'_> {
                     return Err(conflict!("the job of schedule {schedule} has changed"));
                 }
                 self.activity_mut(*schedule).job = (**new).clone();
-                runs.iter().for_each(|run| self.record_run(*schedule, None, run.clone(), None));
+                for run in runs {
+                    if !self.is_early(run) {
+                        self.record_run(*schedule, None, run.clone(), None);
+                    }
+                }
             }
             ScheduleCommand::Report { host, reports } => {
                 reports.iter().for_each(|report| self.record_run_report(*host, report));
+            }
+            ScheduleCommand::MarkMissing { schedule, runs } => {
+                self.mark_missing(*schedule, runs)?
             }
             ScheduleCommand::CloseTarget { schedule, ended, through, missed } => {
                 self.close_target(*schedule, *ended, *through, missed.clone());
@@ -120,7 +130,7 @@ impl Transaction<'_> {
                 // After two moves within a millisecond, only the first host can have had runs.
                 activity.ended_targets.entry((since, vm)).or_insert(old);
             }
-            activity.targets.insert(vm, ScheduleTarget { host, since, through: since });
+            activity.targets.insert(vm, ScheduleTarget::new(host, since));
         } else {
             activity.targets.remove(&vm);
         }
@@ -138,7 +148,7 @@ impl Transaction<'_> {
         let before = std::mem::replace(&mut activity.review, review.clone());
         if has_new_times || before.problem.is_some() {
             activity.since = now;
-            let restarted = |host| ScheduleTarget { host, since: now, through: now };
+            let restarted = |host| ScheduleTarget::new(host, now);
             activity.targets =
                 activity.targets.iter().map(|(vm, it)| (*vm, restarted(it.host))).collect();
         }
@@ -181,6 +191,9 @@ impl Transaction<'_> {
         let Some((schedule, vm)) = self.resources.schedules.get(*id).zip(run.key.vm) else {
             return;
         };
+        if self.is_early(run) {
+            return;
+        }
         let is_own = self.vm(vm).is_some_and(|vm| {
             vm.meta.project == schedule.meta.project && vm.status.has_been_on(host)
         });
@@ -197,8 +210,34 @@ impl Transaction<'_> {
         };
         if let Some(target) = target.filter(|it| it.host == Some(host) && !run.key.manual) {
             target.through = target.through.max(due);
+            target.missing.take_if(|missing| *missing <= due);
         }
         self.record_run(*id, Some(host), run.clone(), None);
+    }
+
+    fn mark_missing(&mut self, id: ObjectId, runs: &[(VmId, Timestamp)]) -> Result<(), Rejection> {
+        self.resources.schedules.require(id)?;
+        let targets = &mut self.activity_mut(id).targets;
+        for (vm, due) in runs {
+            if let Some(target) = targets.get_mut(vm).filter(|target| target.through < *due) {
+                target.missing = Some(*due);
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows a correction of the cluster's time.
+    pub(crate) fn correct_schedule_times(&mut self) {
+        let now = self.clock;
+        for id in self.resources.schedules.ids() {
+            self.activity_mut(id).set_back(now);
+            self.touch_schedule_hosts(id);
+        }
+    }
+
+    /// Whether `run` is from the future. As the latest run, it would hide later failures and gaps.
+    fn is_early(&self, run: &ScheduleRun) -> bool {
+        !self.is_from_0_2 && run.key.due > self.clock + EARLY_MAX
     }
 
     fn close_target(

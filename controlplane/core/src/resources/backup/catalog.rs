@@ -8,7 +8,7 @@ use novacron_protocol::backup::catalog::{
 use novacron_protocol::backup::restore::BootTestResult;
 use novacron_protocol::limits::BACKUPS_MAX;
 use novacron_protocol::version::Version;
-use novacron_protocol::{HostId, ObjectId, OperationId, Timestamp, VmId};
+use novacron_protocol::{HostId, LogIndex, ObjectId, OperationId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -37,6 +37,12 @@ pub struct BackupStatus {
     pub metadata: Option<Arc<BackupMetadata>>,
     /// `None` if a scan found the backup.
     pub statistics: Option<BackupStatistics>,
+    /// The log entry that recorded the host's result. `None` if a scan found the backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reported_in: Option<LogIndex>,
+    /// The cluster's time when the backup was known to exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub known_since: Option<Timestamp>,
     /// Why the backup failed, or how it is damaged.
     pub error: Option<String>,
     pub verified_at: Option<Timestamp>,
@@ -109,5 +115,15 @@ impl Backup {
     /// Returns the instant that the disks reflect, or the start of a backup without data.
     pub fn time(&self) -> Timestamp {
         self.status.metadata.as_ref().map_or(self.spec.origin.started_at, |it| it.taken_at)
+    }
+
+    /// Like [`Self::time`], but never after the backup was known to exist.
+    pub fn credible_time(&self) -> Timestamp {
+        self.status.known_since.map_or(self.time(), |known| known.min(self.time()))
+    }
+
+    /// See [`BackupMetadata::sequence`]. `None` for a backup without data.
+    pub fn sequence(&self) -> Option<u64> {
+        Some(self.status.metadata.as_ref()?.sequence())
     }
 }

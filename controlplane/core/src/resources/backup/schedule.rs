@@ -91,6 +91,15 @@ pub struct ScheduleTarget {
     pub since: Timestamp,
     /// The host has reported all runs that were due up to this time.
     pub through: Timestamp,
+    /// The due time of a run that the host should have reported, but has not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<Timestamp>,
+}
+
+impl ScheduleTarget {
+    pub(crate) fn new(host: Option<HostId>, since: Timestamp) -> Self {
+        Self { host, since, through: since, missing: None }
+    }
 }
 
 /// An entry in the history of a schedule.
@@ -119,6 +128,28 @@ impl ScheduleActivity {
         };
         let failure = latest(RunState::Failed).max(latest(RunState::Missed));
         failure.is_some() && failure >= latest(RunState::Succeeded)
+    }
+
+    /// Forgets what a wrong clock has recorded for the time after `now`.
+    pub(crate) fn set_back(&mut self, now: Timestamp) {
+        self.since = self.since.min(now);
+        self.requested_at.take_if(|at| *at > now);
+        let corrected = |target: &ScheduleTarget| ScheduleTarget {
+            host: target.host,
+            since: target.since.min(now),
+            through: target.through.min(now),
+            missing: target.missing.filter(|due| *due <= now),
+        };
+        self.targets = self.targets.iter().map(|(vm, target)| (*vm, corrected(target))).collect();
+        self.ended_targets = (self.ended_targets.iter())
+            .map(|(&(left_at, vm), target)| ((left_at.min(now), vm), corrected(target)))
+            .collect();
+        while let Some((key, record)) =
+            self.runs.get_max().filter(|it| it.1.run.key.due > now).cloned()
+        {
+            self.totals.adjust(record.run.state, -i64::from(record.run.count));
+            self.runs.remove(&key);
+        }
     }
 
     /// Adds or updates an entry. Returns `false` for a repeated or outdated report.

@@ -25,7 +25,7 @@ use novacron_protocol::vm::{HaPolicy, VmSpec, VmState};
 
 use crate::fixture::{Fixture, code, host, id, name, new_vm, operation, vm};
 
-const LOCAL: u128 = 700;
+pub(super) const LOCAL: u128 = 700;
 const OFFSITE: u128 = 701;
 
 pub(crate) fn object(n: u128) -> ObjectId {
@@ -58,7 +58,7 @@ pub(crate) fn jobs(lab: &Fixture, on: u128) -> Vec<DesiredBackup> {
 }
 
 /// Advances the clock by a second, and returns a backup that a host has started on its own.
-fn scheduled(lab: &mut Fixture, repository: u128) -> DesiredBackup {
+pub(super) fn scheduled(lab: &mut Fixture, repository: u128) -> DesiredBackup {
     lab.now += 1;
     let (vm_name, project, schedule) = (name("db"), name("default"), Some(name("nightly")));
     let origin = BackupOrigin { vm: vm(1), vm_name, project, schedule, started_at: lab.clock() };
@@ -70,6 +70,7 @@ fn metadata(request: &DesiredBackup) -> BackupMetadata {
     BackupMetadata {
         origin: request.origin.clone(),
         taken_at: request.origin.started_at,
+        sequence: None,
         point: request.manifest,
         spec: *new_vm(1, "db").spec,
         pin: None,
@@ -85,7 +86,11 @@ pub(crate) fn report(
     request: &DesiredBackup,
     is_ok: bool,
 ) -> ApplyResult {
-    let (metadata, statistics) = (Box::new(metadata(request)), BackupStatistics::default());
+    let (mut metadata, statistics) = (Box::new(metadata(request)), BackupStatistics::default());
+    let stored =
+        lab.state.backups_in(request.repository).filter_map(|it| it.status.metadata.as_deref());
+    let parent = stored.max_by_key(|it| it.sequence());
+    metadata.sequence = Some(BackupMetadata::sequence_after(parent, metadata.taken_at));
     let outcome = match is_ok {
         true => BackupOutcome::Complete { metadata, statistics },
         false => BackupOutcome::Failed { reason: "no space".to_owned() },

@@ -19,7 +19,7 @@ use super::restores::{backed_up, in_place};
 use crate::fixture::{Fixture, event_lines, host, id, name, new_vm, vm};
 
 /// Creates schedule `n` as the administrator.
-fn create(lab: &mut Fixture, n: u128, settings: ScheduleSettings) -> ObjectId {
+pub(super) fn create(lab: &mut Fixture, n: u128, settings: ScheduleSettings) -> ObjectId {
     let author = ScheduleAuthor {
         user: UserId::from_uuid(id(8)),
         name: name("admin"),

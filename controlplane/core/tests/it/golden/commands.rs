@@ -148,6 +148,8 @@ samples!(commands: Command {
     }),
     "remove-lost-host": Command::Host(HostCommand::RemoveLost { .. }) => Command::Host(HostCommand::RemoveLost { host: host(1) }),
     "disarm": Command::Cluster(ClusterCommand::Disarm { .. }) => Command::Cluster(ClusterCommand::Disarm { reason: "new switch".to_owned() }),
+    "correct-time": Command::Cluster(ClusterCommand::CorrectTime { .. }) =>
+        Command::Cluster(ClusterCommand::CorrectTime { to: Timestamp(5) }),
     "arm": Command::Cluster(ClusterCommand::Arm) => Command::Cluster(ClusterCommand::Arm),
     "adopt-override": Command::Vm(VmCommand::AdoptOverride { .. }) => Command::Vm(VmCommand::AdoptOverride {
         host: host(1),
@@ -242,6 +244,10 @@ samples!(commands: Command {
         }),
     "schedule-report": Command::Schedule(ScheduleCommand::Report { .. }) =>
         Command::Schedule(ScheduleCommand::Report { host: host(1), reports: Vec::new() }),
+    "schedule-mark-missing": Command::Schedule(ScheduleCommand::MarkMissing { .. }) =>
+        Command::Schedule(ScheduleCommand::MarkMissing {
+            schedule: ObjectId::from_uuid(id(1)), runs: vec![(vm(1), Timestamp(5))],
+        }),
     "schedule-close-target": Command::Schedule(ScheduleCommand::CloseTarget { .. }) =>
         Command::Schedule(ScheduleCommand::CloseTarget {
             schedule: ObjectId::from_uuid(id(3)),
