@@ -169,6 +169,8 @@ pub const OPERATIONS_RETAINED: usize = 10_000;
 /// Maximum number of operations in progress. At the limit, a new operation is rejected unless it
 /// supersedes an operation on the same object.
 pub const OPERATIONS_OPEN_MAX: usize = 20_000;
+/// Maximum number of requests for one VM that wait for earlier operations.
+pub const QUEUED_REQUESTS_MAX: usize = 16;
 /// Number of request results that the cluster keeps, so that a retried request gets its original
 /// result. Once a result is evicted, a retry runs as a new request.
 pub const REQUESTS_RETAINED: usize = 50_000;

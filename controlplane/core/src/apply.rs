@@ -87,6 +87,7 @@ impl State {
         let earlier_vms = tx.watch_security_peers();
         let applied = tx.execute(&envelope.command);
         if applied.is_ok() {
+            tx.advance_queues();
             tx.update_pools();
             tx.publish_ports();
             tx.update_schedule_targets();

@@ -13,6 +13,7 @@ pub mod member;
 pub mod network;
 pub mod operation;
 pub mod pool;
+pub mod request;
 pub mod restore;
 pub mod scheduling;
 pub mod token;

@@ -342,7 +342,7 @@ impl State {
         self.resources.operations.with_keys(keys).filter(move |it| it.spec.deadline <= at)
     }
 
-    /// Returns the unfinished operation on a VM. A VM has at most one.
+    /// Returns the operation in progress on a VM. A VM has at most one; others may be queued.
     pub fn open_operation_of(&self, vm: VmId) -> Option<&Operation> {
         self.open_operation_on(OperationSubject::Vm(vm))
     }

@@ -1,6 +1,7 @@
 //! Starts and ends operations. An operation tracks a long-running request, such as creating or
 //! migrating a VM. Each operation ends exactly once.
 
+mod queue;
 mod step;
 
 use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
@@ -152,14 +153,24 @@ impl Transaction<'_> {
         }
         if let (OperationSubject::Vm(vm), OperationStatus::Failed { .. }) =
             (operation.spec.subject, &status)
+            && operation.status.queued.is_none()
         {
             self.drop_action(vm);
         }
         self.events.count_operation(kind, &status);
         let finished_at = Some(self.clock);
-        let finished = OperationProgress { state: status, finished_at, warning, volume_move: None };
+        let finished = OperationProgress {
+            state: status,
+            finished_at,
+            warning,
+            ..OperationProgress::default()
+        };
         self.modify::<OperationSpec, _>(id, |_, progress| *progress = finished);
         self.emit(EventKind::OperationEnded, ResourceId::Operation(id), message);
+        if self.resources.operations.with_key(&OperationKey::After(id)).next().is_some() {
+            let ended = self.operation(id).cloned();
+            self.awaited.extend(ended);
+        }
         self.prune_operations();
     }
 
@@ -186,6 +197,7 @@ impl Transaction<'_> {
         let OperationSpec { kind, subject, previous_target, .. } = operation.spec;
         let (reason, cancelled) = (format!("cancelled by {}", self.actor), self.cancelled());
         match (kind, subject) {
+            _ if operation.status.queued.is_some() => self.end_operation(id, cancelled),
             (OperationKind::MigrateVm, Subject::Vm(vm)) => {
                 self.stop_drain_for(vm, &format!("had its migration {reason}"));
                 self.cancel_migration(vm);
@@ -235,7 +247,8 @@ impl Transaction<'_> {
     pub(crate) fn expire_operations(&mut self, operations: &[OperationId]) -> ApplyResult {
         for id in operations {
             let Some(operation) = self.operation(*id) else { continue };
-            if operation.is_open() && operation.spec.deadline <= self.clock {
+            let has_begun = operation.is_open() && operation.status.queued.is_none();
+            if has_begun && operation.spec.deadline <= self.clock {
                 let reason = format!("timed out: {}", self.operation_step(operation).detail);
                 let (kind, subject) = (operation.spec.kind, operation.spec.subject);
                 match (kind, subject) {

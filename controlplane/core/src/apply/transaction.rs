@@ -12,6 +12,7 @@ use crate::outcome::Rejection;
 use crate::resources::actor::Actor;
 use crate::resources::event::{Event, EventKind};
 use crate::resources::host::{Host, HostSpec, HostStatus};
+use crate::resources::operation::Operation;
 use crate::resources::vm::{StoredVmStatus, Vm};
 use crate::resources::{Kind, ResourceId};
 use crate::state::State;
@@ -49,6 +50,10 @@ pub(crate) struct Transaction<'a> {
     pub(crate) changed: Vec<ResourceId>,
     /// The hosts that a VM, or the old copy of one, has left.
     pub(crate) vacated: Vec<HostId>,
+    /// The operations that have ended so far, and that queued requests wait for.
+    pub(crate) awaited: Vec<Operation>,
+    /// Whether the request being executed is the head of its VM's queue.
+    pub(crate) is_dequeuing: bool,
 }
 
 impl<'a> Transaction<'a> {
@@ -64,6 +69,8 @@ impl<'a> Transaction<'a> {
             ordinal: 0,
             changed,
             vacated,
+            awaited: Vec::new(),
+            is_dequeuing: false,
         }
     }
 

@@ -28,8 +28,9 @@ use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::request::QueuedWork;
 use crate::resources::vm::action::{self, ActionIntent, VmAction};
-use crate::resources::vm::admission::{self, Admission, VmRequest};
+use crate::resources::vm::admission::{self, Admission, VmActivity, VmRequest};
 use crate::resources::vm::replica::ReplicaSet;
 use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
 use crate::resources::{ResourceId, ResourceKind};
@@ -55,15 +56,25 @@ impl Vm {
 }
 
 impl Transaction<'_> {
-    /// Checks `request` against the power state and the activities of `vm`.
+    /// Checks `request` against the power state and the activities of `vm`. The caller must act on
+    /// [`Admission::Queue`].
     pub(crate) fn admit(&self, vm: &Vm, request: VmRequest) -> Result<Admission, Rejection> {
         let status = vm.display_status(&self.observed(vm));
         if let Some(reason) = action::rejection(request, vm.status.target, status) {
             return Err(conflict!("{vm} {reason}"));
         }
-        let table = if self.is_from_0_2 { admission::admit_0_2 } else { admission::admit };
-        self.admission(vm, |activity| table(activity, request))
+        self.admission(vm, |activity| self.answer(activity, request))
             .map_err(|reason| conflict!("{vm} {reason}"))
+    }
+
+    /// Looks `request` up in the admission table that applies to this command.
+    pub(crate) fn answer(&self, activity: VmActivity, request: VmRequest) -> Admission {
+        match activity {
+            // The rest of the queue came later.
+            VmActivity::HasQueue if self.is_dequeuing => Admission::Allow,
+            _ if self.is_from_0_2 => admission::admit_0_2(activity, request),
+            _ => admission::admit(activity, request),
+        }
     }
 
     pub(crate) fn create_vm(&mut self, new: &NewVm) -> ApplyResult {
@@ -147,7 +158,7 @@ impl Transaction<'_> {
             self.update_preemption(id, action);
             return Ok(Outcome::Vm { vm: id, operation });
         }
-        self.admit(vm, action.request())?;
+        let admission = self.admit(vm, action.request())?;
         if matches!(action, VmAction::Delete { .. }) {
             vm.check_deletable()?;
             self.check_plan_allows(vm, None)?;
@@ -158,7 +169,13 @@ impl Transaction<'_> {
         if *action == VmAction::Start && vm.is_released() {
             self.check_room_to_restart(vm)?;
         }
+        if admission == Admission::Queue {
+            return self.enqueue(id, operation, intent.kind, QueuedWork::Action(action.clone()));
+        }
         self.begin_operation(operation, intent.kind, OperationSubject::Vm(id))?;
+        if action.request() == VmRequest::ForceStop {
+            self.cancel_queue(id, &format!("superseded by the forced stop {operation}"));
+        }
         self.update_preemption(id, action);
         self.update_vm(id, |status| {
             status.restarts += u32::from(matches!(action, VmAction::Restart(_)));
@@ -315,6 +332,7 @@ impl Transaction<'_> {
     /// Removes a VM's record from the cluster state and releases its host resources and disk
     /// replicas.
     pub(crate) fn purge_vm(&mut self, id: VmId) {
+        self.cancel_queue(id, "the VM was deleted");
         if self.vm(id).is_some_and(|vm| vm.status.keeps_disks) {
             self.retain_last_replica(id);
         }

@@ -12,6 +12,7 @@ use novacron_protocol::{
 use serde::{Deserialize, Serialize};
 
 use crate::resources::actor::Actor;
+use crate::resources::request::QueuedRequest;
 use crate::store::{Object, Spec};
 
 /// Default time after which an unfinished operation fails; long enough to fetch a 2 GiB image at 20
@@ -69,6 +70,10 @@ impl Spec for OperationSpec {
 
     fn keys(operation: &Operation) -> Vec<OperationKey> {
         let OperationSpec { subject, deadline, .. } = operation.spec;
+        if let Some(queued) = &operation.status.queued {
+            let after = queued.after.iter().copied().map(OperationKey::After);
+            return after.chain([OperationKey::Open, OperationKey::QueuedOn(subject)]).collect();
+        }
         let mut keys = match operation.is_open() {
             true => {
                 vec![OperationKey::Open, OperationKey::OpenOn(subject), OperationKey::due(deadline)]
@@ -87,6 +92,10 @@ pub enum OperationKey {
     Finished(LogIndex),
     Open,
     OpenOn(OperationSubject),
+    /// Indexes queued operations by their subject. They are not under `OpenOn` or `Due`.
+    QueuedOn(OperationSubject),
+    /// Indexes queued operations by each operation that they wait for.
+    After(OperationId),
     /// Indexes every operation on a subject whose view names its latest one.
     On(OperationSubject),
     /// Indexes an open operation by the second of its deadline.
@@ -110,6 +119,9 @@ pub struct OperationProgress {
     /// The move that this operation makes. Hosts own volumes, so nothing else records it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_move: Option<Box<VolumeMove>>,
+    /// Set while the operation waits for earlier ones. Its deadline does not apply meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued: Option<Box<QueuedRequest>>,
 }
 
 /// The move of a detached volume between two pools. `None` is a host's default location.

@@ -1,11 +1,11 @@
 //! Derives the activities of a VM, and looks its requests up in the admission table.
 
-use novacron_protocol::HostId;
 use novacron_protocol::vm::{DiskOrigin, TargetState};
+use novacron_protocol::{HostId, OperationId, VmId};
 use strum::IntoEnumIterator as _;
 
 use super::State;
-use crate::resources::operation::OperationKind;
+use crate::resources::operation::{Operation, OperationKey, OperationKind, OperationSubject};
 use crate::resources::vm::admission::{Admission, VmActivity, VmRequest, admit};
 use crate::resources::vm::cluster_move::MovePhase;
 use crate::resources::vm::migration::{MigrationReadiness, Phase};
@@ -65,6 +65,12 @@ impl State {
             match (self.describe_activity(vm, activity), answer(activity)) {
                 (None, _) => {}
                 (Some(reason), Admission::Refuse) => return Err(reason),
+                // The run of a schedule has no operation to wait for.
+                (Some(reason), Admission::Queue)
+                    if self.operations_of(vm.meta.id, activity).is_empty() =>
+                {
+                    return Err(reason);
+                }
                 (Some(_), answer) => combined = combined.max(answer),
             }
         }
@@ -115,6 +121,14 @@ impl State {
                 Some(format!("is being cloned until {} is deleted", clone(true)?))
             }
             A::BeingBackedUp => self.describe_backup(vm),
+            A::ChangingSnapshots => {
+                let kind = self.snapshot_operation_of(vm.meta.id)?.spec.kind;
+                Some(format!("is busy: {kind} is in progress; wait for it"))
+            }
+            A::HasQueue => {
+                let kind = self.queued_for(vm.meta.id).next()?.spec.kind;
+                Some(format!("is busy: {kind} is queued; cancel it or wait"))
+            }
             A::BeingPreempted => when(vm.preemptor().is_some(), "is being preempted"),
             A::Preempted => when(vm.is_released(), "was preempted; start it first"),
             A::Busy => {
@@ -122,6 +136,30 @@ impl State {
                 Some(format!("is busy: {kind} is in progress; cancel it or wait"))
             }
         }
+    }
+
+    /// The operations of a VM that wait for earlier ones.
+    pub(crate) fn queued_for(&self, vm: VmId) -> impl Iterator<Item = &Operation> {
+        self.resources.operations.with_key(&OperationKey::QueuedOn(OperationSubject::Vm(vm)))
+    }
+
+    /// The operations for which a request waits if `activity` queues it.
+    pub(crate) fn operations_of(&self, vm: VmId, activity: VmActivity) -> Vec<OperationId> {
+        let id = |operation: &Operation| operation.meta.id;
+        match activity {
+            VmActivity::ChangingSnapshots => Vec::from_iter(self.snapshot_operation_of(vm).map(id)),
+            VmActivity::HasQueue => self.queued_for(vm).map(id).collect(),
+            VmActivity::BeingBackedUp => {
+                self.backups_of(vm).filter_map(|it| Some(it.status.job?.operation)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn snapshot_operation_of(&self, vm: VmId) -> Option<&Operation> {
+        use OperationKind::{DeleteSnapshot, RevertVm, TakeSnapshot};
+        let open = self.open_operation_of(vm);
+        open.filter(|it| matches!(it.spec.kind, TakeSnapshot | RevertVm | DeleteSnapshot))
     }
 
     fn describe_backup(&self, vm: &Vm) -> Option<String> {

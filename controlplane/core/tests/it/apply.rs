@@ -16,6 +16,7 @@ mod names;
 mod networks;
 mod pools;
 mod projects;
+mod request_order;
 pub(crate) mod restores;
 mod schedules;
 mod sites;

@@ -45,17 +45,24 @@ fn admission_page_is_current() {
     let mut page = "# What a busy VM allows\n\n\
         <!-- Generated from `admit`. Update with `UPDATE_DOCS=1 make test FILTER=reference`. -->\n\n\
         A VM's `activities` in the API list the work in progress, and its `allowed_actions` the requests that it accepts now.\n\
-        Each activity answers a request in one of four ways. If a VM has several, the last of these applies:\n\n\
+        Each activity answers a request in one of five ways. If a VM has several, the last of these applies:\n\n\
         - **allow:** the request proceeds, if the VM's power state allows it too.\n\
         - **cancel:** the request aborts the activity.\n\
         - **no-op:** the request succeeds at once, and the activity goes on.\n\
+        - **queue:** the request [waits for the activity](../how-to/operations.md#order-of-requests).\n\
         - **refuse:** the request fails with the reason.\n\n\
         `keep-power-state` is a start, stop or pause of a VM that is in that state already. It and the requests listed after it\n\
         are special cases of other actions, or come from the control plane itself.\n"
         .to_owned();
     for activity in VmActivity::iter() {
         writeln!(page, "\n## {activity}\n\n{}\n", activity.get_documentation().unwrap()).unwrap();
-        for answer in [Admission::Allow, Admission::Cancel, Admission::NoOp, Admission::Refuse] {
+        for answer in [
+            Admission::Allow,
+            Admission::Cancel,
+            Admission::NoOp,
+            Admission::Queue,
+            Admission::Refuse,
+        ] {
             let requests = VmRequest::iter().filter(|request| admit(activity, *request) == answer);
             let names = Vec::from_iter(requests.map(|request| request.to_string()));
             if !names.is_empty() {

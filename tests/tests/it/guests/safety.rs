@@ -118,14 +118,24 @@ fn restore_cannot_overtake_a_backup_and_replaces_a_missing_disk() -> Result<()> 
         let disk = lab.hosts[0].boot_disk(&fleet.vm("db")?.meta.id.to_string());
         qemu_io("write", &disk)?;
 
-        // The cut keeps the backup from finishing before the next requests.
+        // The cut keeps each request from finishing before the next.
+        lab.network.cut(1)?;
+        cli.run_line("vm snapshot create db new --detach")?;
+        let revert = cli.run_line("vm snapshot revert db old --detach")?;
+        lab.network.heal(1)?;
+        cli.run(&["operation", "wait", revert.trim()])?;
+        ensure!(qemu_io("read", &disk).is_err(), "the old snapshot has the new data");
+        cli.run_line("vm snapshot revert db new")?;
+        qemu_io("read", &disk)?;
+        cli.run_line("vm snapshot delete db new")?;
+
         lab.network.cut(1)?;
         cli.run_line("backup create db --protect --detach")?;
-        ensure_rejected(cli.run_line("vm snapshot revert db old"), "backup")?;
-        ensure_rejected(restore(old), "backup")?;
+        cli.run_line("vm snapshot revert db old --detach")?;
+        cli.run_line("vm snapshot delete db old --detach")?;
+        let last = cli.run_line(&format!("backup restore {old} --in-place --detach"))?;
         lab.network.heal(1)?;
-        cli.run_line("vm snapshot delete db old")?;
-        wait::until("the restore to be accepted", LIMIT, || restore(old).map(Some))?;
+        cli.run(&["operation", "wait", last.trim()])?;
         ensure!(qemu_io("read", &disk).is_err(), "the old backup has the new data");
 
         let newest = backups_of(lab, "db")?[0].meta.id;

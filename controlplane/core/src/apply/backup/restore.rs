@@ -23,7 +23,8 @@ use crate::resources::backup::restore::{adapted_spec, boot_test_spec};
 use crate::resources::event::EventKind;
 use crate::resources::host::Host;
 use crate::resources::operation::{Operation, OperationKind, OperationStatus, OperationSubject};
-use crate::resources::vm::admission::VmRequest;
+use crate::resources::request::QueuedWork;
+use crate::resources::vm::admission::{Admission, VmRequest};
 use crate::resources::vm::{Vm, VmKey};
 use crate::state::State;
 
@@ -32,7 +33,9 @@ impl State {
     pub fn is_being_restored(&self, backup: ObjectId) -> bool {
         self.backup(backup).is_some_and(|backup| {
             let key = VmKey::Restoring(backup.spec.manifest);
-            self.resources.vms.with_key(&key).next().is_some()
+            let mut queued = self.queued_for(backup.spec.origin.vm).flat_map(|it| &it.status.queued);
+            let names_it = |work: &QueuedWork| matches!(work, QueuedWork::RestoreInPlace { backup: id, .. } if *id == backup.meta.id);
+            self.resources.vms.with_key(&key).next().is_some() || queued.any(|it| names_it(&it.work))
         })
     }
 
@@ -116,7 +119,18 @@ impl Transaction<'_> {
         })?;
         self.require_capability(vm, Capability::Backup)?;
         check_disks(vm, metadata_of(backup)?, disks)?;
-        let mut restore = restore_of(backup, operation, self.check_replaceable(vm, disks)?);
+        let request =
+            if disks.is_empty() { VmRequest::Restore } else { VmRequest::RestoreSomeDisks };
+        let admission = self.admit(vm, request)?;
+        // Earlier requests may yet stop the VM or delete its snapshots.
+        let may_change = self.open_operation_of(id).or(self.queued_for(id).next()).is_some();
+        let purpose = self.check_replaceable(vm);
+        if admission == Admission::Queue && (may_change || purpose.is_ok()) {
+            let work =
+                QueuedWork::RestoreInPlace { backup: backup.meta.id, disks: disks.to_vec(), start };
+            return self.enqueue(id, operation, OperationKind::RestoreVm, work);
+        }
+        let mut restore = restore_of(backup, operation, purpose?);
         (restore.disks, restore.live) = (disks.to_vec(), start == RestoreStart::Live);
         let message = format!("{vm}: restore of {backup} accepted");
         let target = match start {
@@ -134,12 +148,8 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Checks that the `disks` of `vm` may be replaced now. Returns the purpose of such a restore.
-    fn check_replaceable(&self, vm: &Vm, disks: &[Name]) -> Result<RestorePurpose, Rejection> {
-        self.admit(
-            vm,
-            if disks.is_empty() { VmRequest::Restore } else { VmRequest::RestoreSomeDisks },
-        )?;
+    /// Checks that the disks of `vm` may be replaced now. Returns the purpose of such a restore.
+    fn check_replaceable(&self, vm: &Vm) -> Result<RestorePurpose, Rejection> {
         let seen = vm.status.seen.as_ref();
         let (purpose, is_off) = if vm.depends_on_backup() {
             let up = [VmState::Running, VmState::Paused, VmState::Stopping];

@@ -106,6 +106,7 @@ impl Transaction<'_> {
         }
         self.end_rebalance(Some("the cluster was restored".to_owned()));
         for id in self.resources.vms.ids() {
+            self.cancel_queue(id, "the cluster was restored");
             self.update_vm(id, |status| status.attempts = status.attempts.max(restore.attempts()));
         }
         let (lowest, now) = (Generation(self.applied.0), self.clock);

@@ -56,6 +56,9 @@ impl State {
         }
         let OperationSpec { kind, subject, previous_target, .. } = operation.spec;
         let text = match (kind, subject) {
+            _ if operation.status.queued.is_some() => {
+                "The request does not run. Of the VM's later requests, only a stop still does."
+            }
             (Kind::CreateVm | Kind::CloneVm, OperationSubject::Vm(vm)) => {
                 self.resources.vms.require(vm)?.check_deletable()?;
                 return Ok(CancelEffect { text: "This deletes the new VM.", deletes_vm: true });
@@ -106,6 +109,11 @@ impl State {
     }
 
     fn step_of(&self, operation: &Operation) -> Option<OperationStep> {
+        if let Some(queued) = &operation.status.queued {
+            let earlier = self.operation(*queued.after.first()?)?;
+            let (kind, id) = (earlier.spec.kind, earlier.meta.id);
+            return Some(step("queued", format!("{kind} {id} must end first")));
+        }
         Some(match operation.spec.subject {
             OperationSubject::Vm(vm) => self.vm_step(operation.spec.kind, self.vm(vm)?),
             OperationSubject::Backup(backup) => {

@@ -1,34 +1,18 @@
 //! Rules for which user actions a VM accepts in each state.
 //!
 //! A request such as start or stop only sets the desired power state, and may take effect later. An
-//! action that runs once, such as a reset, is accepted only if the VM can perform it now. If a
-//! reset were queued instead, it could run long after the user expected it.
+//! action that runs once, such as a reset, is accepted only if the VM's state allows it now.
+//! Otherwise a reset could run long after the user expected it.
 
-use novacron_protocol::Name;
 use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmStatus};
-use serde::{Deserialize, Serialize};
 
 use super::Vm;
 use super::admission::VmRequest;
 use crate::resources::operation::OperationKind;
+pub use crate::resources::request::VmAction;
 
 const DELETING: &str = "is being deleted";
 const UNREACHABLE: &str = "is on an unreachable host, so its state is unknown";
-
-/// An action that a user requests on an existing VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VmAction {
-    Start,
-    Stop(StopMode),
-    Restart(StopMode),
-    Delete { keep_disks: bool },
-    Pause,
-    Resume,
-    Reset,
-    TakeSnapshot(Name),
-    Revert(Name),
-    DeleteSnapshot(Name),
-}
 
 impl VmAction {
     pub(crate) const fn request(&self) -> VmRequest {

@@ -33,6 +33,10 @@ pub enum VmActivity {
     CancellingClone,
     /// A backup that a user requested may not have read the disks yet.
     BeingBackedUp,
+    /// A snapshot is being taken, reverted to or deleted.
+    ChangingSnapshots,
+    /// Requests wait for earlier operations.
+    HasQueue,
     /// The guest is stopping to make room for another VM.
     BeingPreempted,
     /// The VM has given up its CPUs and memory.
@@ -97,6 +101,8 @@ pub enum Admission {
     Cancel,
     /// The request succeeds at once, and the activity goes on.
     NoOp,
+    /// The request waits for the end of the activity's operations.
+    Queue,
     Refuse,
 }
 
@@ -149,16 +155,24 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             (Preempted, Start | EndPreemption | TakeSnapshot | DeleteSnapshot | Migrate) => Allow,
             _ => Refuse,
         },
+        ChangingSnapshots | HasQueue => match (activity, request) {
+            (_, ForceStop | FailOver) | (ChangingSnapshots, Delete) => Cancel,
+            (ChangingSnapshots, KeepPowerState) => NoOp,
+            (_, Start | Stop | Restart | Pause | Resume | Reset | KeepPowerState) => Queue,
+            (_, TakeSnapshot | Revert | DeleteSnapshot | Delete) => Queue,
+            (_, Restore | RestoreSomeDisks) => Queue,
+            (_, Rename | Repin | PlaceReplica) => Allow,
+            _ => Refuse,
+        },
+        BeingBackedUp if matches!(request, Revert | Restore | RestoreSomeDisks | Delete) => Queue,
         // These leave the guest alone, and only need its disks to stay as and where they are.
         ReceivingDisks | BeingCloned | CancellingClone | BeingBackedUp | Busy => {
             let conflicts = match request {
                 MigrateToPeer => true,
                 MoveDisks => !matches!(activity, BeingBackedUp),
                 Migrate | Rebalance => matches!(activity, BeingCloned | CancellingClone | Busy),
-                Revert | Restore | RestoreSomeDisks => {
-                    matches!(activity, BeingCloned | BeingBackedUp)
-                }
-                Delete | DetachDisk | TakeSnapshot | ChangeHardware => {
+                DetachDisk => matches!(activity, BeingCloned | BeingBackedUp),
+                Revert | Restore | RestoreSomeDisks | Delete | TakeSnapshot | ChangeHardware => {
                     matches!(activity, BeingCloned)
                 }
                 BackUp => matches!(activity, ReceivingDisks),
@@ -177,6 +191,8 @@ pub(crate) const fn admit_0_2(activity: VmActivity, request: VmRequest) -> Admis
     use {VmActivity as A, VmRequest as R};
     match (activity, request) {
         (_, R::KeepPowerState)
+        | (A::ChangingSnapshots, _)
+        | (A::BeingBackedUp, R::Delete | R::DetachDisk)
         | (A::BeingCloned, R::Revert | R::TakeSnapshot | R::ChangeHardware) => Admission::Allow,
         (A::BeingBackedUp, R::Revert | R::Restore | R::RestoreSomeDisks) => Admission::Allow,
         (A::Migrating | A::MovingDisks, R::TakeSnapshot | R::Revert | R::DeleteSnapshot) => {
