@@ -183,6 +183,7 @@ impl BackupAttempt {
             group: &self.vm.id.to_string(),
             created_ms: metadata.taken_at.0,
             parent,
+            verify: self.request.full,
             metadata: &metadata.to_bytes(),
             disks: &disks.collect::<Vec<_>>(),
             attachments: &attachments.collect::<Vec<_>>(),

@@ -176,7 +176,7 @@ pub struct DesiredBackup {
     pub origin: BackupOrigin,
     /// The VM's latest manifest according to the catalog. The host may know a newer one.
     pub parent: Option<ObjectId>,
-    /// Whether to ignore the dirty bitmaps.
+    /// Whether to ignore the dirty bitmaps, and to verify the stored data that is reused.
     pub full: bool,
 }
 

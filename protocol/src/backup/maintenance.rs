@@ -42,6 +42,8 @@ pub enum MaintenanceStep {
         immediate: bool,
     },
     Verify(Vec<String>),
+    /// Verifies only the packs that readers have marked as damaged.
+    FindDamage(Vec<String>),
     Copy {
         backups: Vec<String>,
         to: Box<RepositoryAccess>,

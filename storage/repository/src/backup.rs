@@ -29,6 +29,9 @@ pub struct BackupRequest<'a> {
     pub created_ms: u64,
     /// The backup that [`DiskSource::changed`] refers to, or else the latest one of the group.
     pub parent: Option<&'a Manifest>,
+    /// Whether to read stored data before reusing it. That is always done if a reader has found
+    /// damage in `parent`.
+    pub verify: bool,
     /// At most 4 MiB, returned in [`Manifest::metadata`].
     pub metadata: &'a [u8],
     /// At most 256 disks with distinct names, of at most 64 TiB each.
@@ -63,7 +66,7 @@ impl Repository {
 
         let (old_disks, old_attachments) =
             parent.map(|it| (&it.disks[..], &it.attachments[..])).unwrap_or_default();
-        let mut writer = DiskWriter::new(self, group, parent, progress)?;
+        let mut writer = DiskWriter::new(self, group, parent, request.verify, progress)?;
         if disks.iter().any(|(name, _)| DiskIndex::find(old_disks, name).is_err()) {
             writer.load_recent_backups()?;
         }

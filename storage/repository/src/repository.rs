@@ -195,8 +195,19 @@ impl Repository {
 
     pub(crate) fn read_blob(&self, blob: &BlobRef) -> Result<Vec<u8>> {
         let BlobLocation { pack, offset, length } = blob.location;
-        let mut bytes = self.read_pack(pack, offset.into(), length as usize)?;
-        Ok(BlobDecoder::default().open(&self.cipher, blob, offset, &mut bytes)?.to_vec())
+        let data = self.read_pack(pack, offset.into(), length as usize).and_then(|mut bytes| {
+            Ok(BlobDecoder::default().open(&self.cipher, blob, offset, &mut bytes)?.to_vec())
+        });
+        data.inspect_err(|error| self.record_damage(pack, error))
+    }
+
+    /// Marks `pack` if reading it has shown damage, so that no later backup reuses it.
+    pub(crate) fn record_damage(&self, pack: PackId, error: &RepositoryError) {
+        // Every pack is missing from a directory that is no longer mounted.
+        if error.is_damage() && self.exists(CONFIG).unwrap_or(false) {
+            // A read-only copy of a repository can be read too.
+            let _ = self.store.put(&Mark::Damaged.key(pack), &[]);
+        }
     }
 
     pub(crate) fn read_segment(&self, disk: &DiskIndex, number: usize) -> Result<SegmentIndex> {

@@ -109,6 +109,7 @@ impl Repository {
             requests.sort_by_key(|chunks| chunks[0].1.start);
             parallel::for_each(requests, |decoder, chunks| {
                 self.restore_adjacent(decoder, chunks, sink, progress)
+                    .inspect_err(|error| self.record_damage(chunks[0].0.location.pack, error))
             })?;
         }
         Ok(())

@@ -44,6 +44,7 @@ impl RepositoryWorker<'_> {
                 group: CONTROL_PLANE,
                 created_ms,
                 parent: None,
+                verify: false,
                 metadata: &[],
                 disks: &[(CONTROL_PLANE, &file)],
                 attachments: &[],

@@ -100,6 +100,11 @@ fn run(
             output.backups = report.intact.into_iter().collect();
             output.damaged = causes(report.damaged);
         }
+        MaintenanceStep::FindDamage(backups) => {
+            let report = repository()?.find_damage(&backups, progress)?;
+            output.damaged_pack = report.damaged_packs.into_iter().next();
+            output.damaged = causes(report.damaged);
+        }
         MaintenanceStep::Copy { backups, to } => {
             let destination = open(&to, throttle.clone())?;
             let report = repository()?.sync_to(&destination, &backups, progress)?;

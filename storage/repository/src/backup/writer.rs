@@ -33,6 +33,7 @@ impl<'a> DiskWriter<'a> {
         repository: &'a Repository,
         group: &str,
         parent: Option<&Manifest>,
+        verify: bool,
         progress: &'a Progress,
     ) -> Result<Self> {
         let next = PackId {
@@ -40,7 +41,7 @@ impl<'a> DiskWriter<'a> {
             parent: repository.cipher.name_hash(parent.map_or("", |parent| &parent.id)) as u32,
             ..PackId::default()
         };
-        let reusable = ReusablePacks::new(repository, next.group, parent)?;
+        let reusable = ReusablePacks::new(repository, next.group, parent, verify, progress)?;
         let packer = Packer::new(repository, next, progress);
         Ok(Self { repository, progress, packer, reusable, read_bytes: 0 })
     }
@@ -209,9 +210,9 @@ impl<'a> DiskWriter<'a> {
         Ok(chunks)
     }
 
-    fn load_earlier_attempts(&self) -> Result<()> {
-        let packs = self.reusable.of_earlier_attempts(self.packer.next);
-        parallel::for_each(packs, |(): &mut (), (&pack, &size)| {
+    fn load_earlier_attempts(&mut self) -> Result<()> {
+        let packs = self.reusable.of_earlier_attempts(self.packer.next)?;
+        parallel::for_each(packs, |(): &mut (), (pack, size)| {
             self.progress.check()?;
             let read = |offset, length| self.repository.read_pack(pack, offset, length);
             let table = if_intact(read_table(&self.repository.cipher, pack, size, read))?;

@@ -53,7 +53,7 @@ pub(crate) enum Mark {
     Unused,
     /// A prune may delete the pack at any time. Stays until the pack is gone.
     Deleting,
-    /// The pack failed verification.
+    /// A reader found the pack corrupt or missing.
     Damaged,
 }
 

@@ -106,6 +106,7 @@ impl Repository {
             group: &manifest.group,
             created_ms: manifest.created_ms,
             parent: parent.as_ref(),
+            verify: false,
             metadata: &manifest.metadata,
             disks: &Vec::from_iter(disks.iter().map(|(name, it)| (*name, it as &dyn DiskSource))),
             attachments: &Vec::from_iter(files.iter().map(|(name, it)| (*name, it.as_slice()))),

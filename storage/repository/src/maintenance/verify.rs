@@ -1,13 +1,13 @@
 //! Checking that backups can be restored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 
 use crate::error::{RepositoryError, Result, if_found, if_intact};
 use crate::format::codec::BlobDecoder;
 use crate::format::manifest::DiskIndex;
-use crate::format::pack::{BlobRef, Mark, PackId, read_table};
+use crate::format::pack::{BlobRef, MARKS, Mark, PackId, read_table};
 use crate::parallel;
 use crate::progress::Progress;
 use crate::repository::Repository;
@@ -26,6 +26,8 @@ pub struct VerifyReport {
 struct Verifier<'a> {
     repository: &'a Repository,
     progress: &'a Progress,
+    /// The packs to examine, if the others are assumed to be intact.
+    only: Option<&'a BTreeSet<PackId>>,
     /// Whether each pack read so far is intact.
     packs: Mutex<BTreeMap<PackId, bool>>,
 }
@@ -38,7 +40,29 @@ impl Repository {
     /// # Errors
     /// If the store fails or the call is cancelled. Damage is part of the report.
     pub fn verify(&self, ids: &[String], progress: &Progress) -> Result<VerifyReport> {
-        let verifier = Verifier { repository: self, progress, packs: Mutex::default() };
+        self.verify_packs_of(ids, None, progress)
+    }
+
+    /// Like [`Self::verify`], but reads only the packs that any reader has marked as damaged, and
+    /// reports all of those. Without `ids`, it takes one request.
+    ///
+    /// # Errors
+    /// As [`Self::verify`].
+    pub fn find_damage(&self, ids: &[String], progress: &Progress) -> Result<VerifyReport> {
+        let marks = self.store.list(MARKS)?.into_iter().filter_map(|it| Mark::parse(&it.key));
+        let marked =
+            marks.filter(|(_, mark)| *mark == Mark::Damaged).map(|(pack, _)| pack).collect();
+        let report = self.verify_packs_of(ids, Some(&marked), progress)?;
+        Ok(VerifyReport { damaged_packs: marked.into_iter().map(PackId::key).collect(), ..report })
+    }
+
+    fn verify_packs_of(
+        &self,
+        ids: &[String],
+        only: Option<&BTreeSet<PackId>>,
+        progress: &Progress,
+    ) -> Result<VerifyReport> {
+        let verifier = Verifier { repository: self, progress, only, packs: Mutex::default() };
         let mut report = VerifyReport::default();
         for id in ids {
             match verifier.verify_backup(id) {
@@ -53,6 +77,32 @@ impl Repository {
         let packs = verifier.packs.into_inner().into_iter();
         report.damaged_packs = packs.filter(|(_, ok)| !ok).map(|(pack, _)| pack.key()).collect();
         Ok(report)
+    }
+
+    /// Reads and checks all of `pack`. Returns its size in bytes, or marks it and returns `None`.
+    pub(crate) fn verify_pack(
+        &self,
+        decoder: &mut BlobDecoder,
+        pack: PackId,
+    ) -> Result<Option<u64>> {
+        let key = pack.key();
+        let found = if_found(self.store.get(&key))?.ok_or(RepositoryError::MissingPack(key));
+        let checked = found.and_then(|mut bytes| {
+            let read = |offset, length| Ok(bytes[offset as usize..][..length].to_vec());
+            for blob in read_table(&self.cipher, pack, bytes.len() as u64, read)? {
+                self.verify_hash(&blob, decoder.open(&self.cipher, &blob, 0, &mut bytes)?)?;
+            }
+            Ok(bytes.len() as u64)
+        });
+        if_intact(checked.inspect_err(|error| self.record_damage(pack, error)))
+    }
+
+    /// Detects corruption that happened before encryption, such as in the host's memory.
+    fn verify_hash(&self, blob: &BlobRef, data: &[u8]) -> Result<()> {
+        if self.cipher.blob_id(data) != blob.id {
+            return Err(blob.damaged("does not match its hash"));
+        }
+        Ok(())
     }
 }
 
@@ -79,43 +129,26 @@ impl Verifier<'_> {
 
     fn verify_segment(&self, disk: &DiskIndex, number: usize) -> Result<()> {
         let Some(segment) = &disk.segments[number] else { return Ok(()) };
-        let packs = segment.packs.iter().map(|(pack, _)| *pack);
-        let unread = packs.filter(|pack| !self.packs.lock().contains_key(pack)).collect();
-        parallel::for_each(unread, |decoder, pack| {
+        let is_examined = |pack: &PackId| self.only.is_none_or(|only| only.contains(pack));
+        let mut packs =
+            Vec::from_iter(segment.packs.iter().map(|(pack, _)| *pack).filter(is_examined));
+        if packs.is_empty() {
+            return Ok(());
+        }
+        packs.retain(|pack| !self.packs.lock().contains_key(pack));
+        parallel::for_each(packs, |decoder, pack| {
             self.progress.check()?;
-            let intact = if_intact(self.verify_pack(decoder, pack))?.is_some();
-            if !intact {
-                // A read-only copy of a repository can be verified too.
-                let _ = self.repository.store.put(&Mark::Damaged.key(pack), &[]);
-            }
-            self.packs.lock().insert(pack, intact);
+            let size_bytes = self.repository.verify_pack(decoder, pack)?;
+            self.progress.add_read(size_bytes.unwrap_or(0));
+            self.packs.lock().insert(pack, size_bytes.is_some());
             Ok(())
         })?;
         for chunk in self.repository.read_segment(disk, number)?.iter().flatten() {
             // The damage in a pack may be limited to chunks of other backups.
-            if self.packs.lock().get(&chunk.location.pack) != Some(&true) {
-                self.verify_hash(chunk, &self.repository.read_blob(chunk)?)?;
+            let pack = &chunk.location.pack;
+            if is_examined(pack) && self.packs.lock().get(pack) != Some(&true) {
+                self.repository.verify_hash(chunk, &self.repository.read_blob(chunk)?)?;
             }
-        }
-        Ok(())
-    }
-
-    fn verify_pack(&self, decoder: &mut BlobDecoder, pack: PackId) -> Result<()> {
-        let Repository { store, cipher, .. } = self.repository;
-        let key = pack.key();
-        let mut bytes = if_found(store.get(&key))?.ok_or(RepositoryError::MissingPack(key))?;
-        self.progress.add_read(bytes.len() as u64);
-        let read = |offset, length| Ok(bytes[offset as usize..][..length].to_vec());
-        for blob in read_table(cipher, pack, bytes.len() as u64, read)? {
-            self.verify_hash(&blob, decoder.open(cipher, &blob, 0, &mut bytes)?)?;
-        }
-        Ok(())
-    }
-
-    /// Detects corruption that happened before encryption, such as in the host's memory.
-    fn verify_hash(&self, blob: &BlobRef, data: &[u8]) -> Result<()> {
-        if self.repository.cipher.blob_id(data) != blob.id {
-            return Err(blob.damaged("does not match its hash"));
         }
         Ok(())
     }

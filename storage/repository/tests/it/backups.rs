@@ -161,6 +161,7 @@ fn all_parts_of_a_backup_are_encrypted_and_survive_a_sync() {
     let (fixture, mirror) = (Fixture::new(&stores), Fixture::new(&stores));
     let (root, data, nvram) = (TestDisk::new(1, 20), noise(2, 100), noise(3, 5_000));
     let request = BackupRequest {
+        verify: false,
         id: "a1",
         group: "a",
         created_ms: 1,

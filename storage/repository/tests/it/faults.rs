@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use novacron_repository::store::StoreError;
 use novacron_repository::{
-    DEFAULT_GRACE, Manifest, Progress, Repository, RepositoryError, RepositoryKey, VerifyReport,
+    BackupRequest, DEFAULT_GRACE, Manifest, Progress, Repository, RepositoryError, RepositoryKey,
+    VerifyReport,
 };
 use parking_lot::Mutex;
 
@@ -32,6 +33,8 @@ macro_rules! cases {
 cases! {
     a_wrong_key_is_told_apart_from_a_damaged_config,
     a_bad_pack_is_named_and_not_reused,
+    the_backup_after_a_failed_read_replaces_all_damaged_packs,
+    a_verifying_backup_reuses_no_damage_that_nobody_has_read,
     a_missing_pack_or_damaged_index_is_replaced_without_verification,
     damage_outside_a_backups_chunks_leaves_it_intact,
     a_damaged_manifest_is_named_and_stops_pruning,
@@ -102,6 +105,47 @@ fn a_bad_pack_is_named_and_not_reused(new_store: NewStore<'_>) {
         for (id, disk) in [("a2", &disk), ("b1", &other), ("c1", &disk)] {
             fixture.assert_restores(id, disk);
         }
+    }
+}
+
+/// Stores `a1`, and damages five of its packs.
+fn with_damaged_packs(new_store: NewStore<'_>) -> (Fixture, Manifest, TestDisk) {
+    let (fixture, disk) = (Fixture::new(new_store), TestDisk::new(1, 48));
+    let parent = fixture.backup("a1", None, &disk).unwrap();
+    fixture.objects("packs/").iter().take(5).for_each(|pack| fixture.flip(&pack.key, 9_000));
+    (fixture, parent, disk)
+}
+
+fn the_backup_after_a_failed_read_replaces_all_damaged_packs(new_store: NewStore<'_>) {
+    for is_random_access in [false, true] {
+        let (fixture, parent, disk) = with_damaged_packs(new_store);
+        let mut reader = fixture.repository.disk_reader(&parent, "root").unwrap();
+        match is_random_access {
+            true => drop(io::copy(&mut reader, &mut io::sink()).unwrap_err()),
+            false => drop(fixture.restore("a1").unwrap_err()),
+        }
+        fixture.backup("a2", Some(&parent), &disk).unwrap();
+        fixture.assert_restores("a2", &disk);
+    }
+}
+
+fn a_verifying_backup_reuses_no_damage_that_nobody_has_read(new_store: NewStore<'_>) {
+    for has_parent in [false, true] {
+        let ((fixture, parent, disk), progress) =
+            (with_damaged_packs(new_store), Progress::default());
+        let request = BackupRequest {
+            id: "a2",
+            group: "a",
+            parent: has_parent.then_some(&parent),
+            verify: true,
+            disks: &[("root", &disk)],
+            ..BackupRequest::default()
+        };
+        fixture.repository.backup(&request, &progress).unwrap();
+        fixture.assert_restores("a2", &disk);
+        let report =
+            fixture.repository.find_damage(&["a1".into(), "a2".into()], &progress).unwrap();
+        assert_eq!((report.intact, report.damaged[0].0.as_str()), (vec!["a2".into()], "a1"));
     }
 }
 
