@@ -186,7 +186,7 @@ crate::bounds! {
     PoolBackend { monitors in Rbd: between(1, 7).format("host-port") } parsed {
         path in LocalDirectory: between(1, 256).pattern(syntax::POOL_PATH),
     };
-    RepositorySettings { projects: between(0, 256) } parsed {
+    RepositorySettings { projects: between(0, 256), verify_days: between(0, 366) } parsed {
         control_plane_key: syntax::ANY.format("age-recipient"),
     } nested [location];
     RepositoryLocation {

@@ -5,6 +5,7 @@
 mod control_plane;
 mod retention;
 mod steps;
+mod upkeep;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ const LOCAL_TASKS_MAX: usize = 2;
 enum Job {
     Task { operation: OperationId, is_local: bool },
     Deletions(ObjectId),
+    Upkeep(ObjectId),
 }
 
 impl LeaderTask for MaintenanceContext {
@@ -57,6 +59,11 @@ async fn maintain(context: &MaintenanceContext, runs: &TaskRuns) {
         let mut wanted = BTreeSet::new();
         for repository in state.repositories() {
             let (id, name) = (repository.meta.id, &repository.meta.name);
+            if repository.status.ready {
+                wanted.insert(Job::Upkeep(id));
+                let start = || tasks.spawn(upkeep::run(context.clone(), id));
+                running.entry(Job::Upkeep(id)).or_insert_with(start);
+            }
             if deleting.contains(&id) {
                 wanted.insert(Job::Deletions(id));
                 let start = || tasks.spawn(delete_backups(context.clone(), name.clone()));

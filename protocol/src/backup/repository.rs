@@ -77,6 +77,9 @@ pub struct RepositorySettings {
     pub projects: Vec<Name>,
     #[serde(default)]
     pub retention: RetentionPolicy,
+    /// Days between automatic verifications, which read all data; 0 for none. The default is 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_days: Option<u32>,
     /// The host that runs maintenance instead of the leader, if members cannot reach the location.
     pub host: Option<Name>,
     /// The age public key (`age1...`) that encrypts control-plane backups. They need a key of their
@@ -95,10 +98,16 @@ impl RepositorySettings {
             default: false,
             projects: Vec::new(),
             retention: RetentionPolicy::default(),
+            verify_days: None,
             host: None,
             control_plane_key: None,
             secrets: None,
         }
+    }
+
+    /// Days between automatic verifications, or `None` if they are off.
+    pub fn verify_interval_days(&self) -> Option<u32> {
+        Some(self.verify_days.unwrap_or(7)).filter(|days| *days > 0)
     }
 
     pub fn allows(&self, project: &Name) -> bool {

@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 
 use novacron_protocol::backup::catalog::BackupState;
-use novacron_protocol::{HostId, Name, ObjectId};
+use novacron_protocol::backup::repository::MaintenanceTask;
+use novacron_protocol::{HostId, Millis, Name, ObjectId, Timestamp};
 
 use super::State;
 use crate::rejection::Rejection;
 use crate::resources::backup::repository::{QueuedTask, Repository};
 use crate::resources::operation::Operation;
+
+const DAY_MS: u64 = 86_400_000;
 
 impl State {
     pub fn repository(&self, id: ObjectId) -> Option<&Repository> {
@@ -64,6 +67,25 @@ impl State {
     pub fn may_hold_backups(&self, repository: &Repository) -> bool {
         let mut backups = self.backups_in(repository.meta.id);
         repository.status.ready || backups.any(|backup| backup.state() != BackupState::Failed)
+    }
+
+    /// Returns a task that `repository` needs at time `now` although nobody has asked for it.
+    pub fn due_maintenance(
+        &self,
+        repository: &Repository,
+        now: Timestamp,
+    ) -> Option<MaintenanceTask> {
+        let Repository { meta, spec, status } = repository;
+        if !status.ready || self.maintenance_queue(meta.id).next().is_some() {
+            return None;
+        }
+        let due = |task: MaintenanceTask, days: u32, unless_queued: Timestamp| {
+            let last = status.queued_at.get(&task.to_string()).copied().unwrap_or(unless_queued);
+            // A time from a clock that was ahead must not put the task off.
+            (now >= last + Millis(u64::from(days) * DAY_MS) || last > now + Millis(DAY_MS))
+                .then_some(task)
+        };
+        due(MaintenanceTask::Verify, spec.settings.verify_interval_days()?, meta.created_at)
     }
 
     /// Returns a repository's running maintenance task, then the waiting ones.

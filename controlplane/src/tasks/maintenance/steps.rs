@@ -153,6 +153,25 @@ impl RepositoryWorker<'_> {
         Ok(TaskSummary { is_warning: damaged_pack.is_some(), ..message.into() })
     }
 
+    /// Marks the backups that need a part of a pack that some reader has found damaged.
+    pub(super) async fn find_damage(&self) -> Result<()> {
+        let state = self.context.state();
+        let complete =
+            state.backups_in(self.access.id).filter(|it| it.state() == BackupState::Complete);
+        let ids = Vec::from_iter(complete.map(|backup| backup.spec.manifest.to_string()));
+        drop(state);
+        if ids.is_empty()
+            || self.run(MaintenanceStep::FindDamage(Vec::new())).await?.damaged_pack.is_none()
+        {
+            return Ok(());
+        }
+        for batch in ids.chunks(LARGE_BATCH) {
+            let output = self.run(MaintenanceStep::FindDamage(batch.to_vec())).await?;
+            self.record_damage(&output.damaged).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn sync(&self, to: &RepositoryWorker<'_>) -> Result<TaskSummary> {
         let (listed, settings) = (self.list().await?.backups, &to.repository.spec.settings);
         // The destination's next prune would delete these, and each sync would copy them again.
@@ -269,13 +288,17 @@ impl RepositoryWorker<'_> {
         run_blocking(move || retention::expired(&state, id, &listed, &settings, now)).await
     }
 
-    /// Marks backups as damaged, and fails if there are any.
-    async fn report_damage(&self, mut damaged: BTreeMap<String, String>) -> Result<()> {
+    async fn record_damage(&self, damaged: &BTreeMap<String, String>) -> Result<()> {
         let changes = self.changes(damaged.keys(), |id, backup| CatalogChange::Verified {
             backup,
             damage: Some(bounded(&damaged[id])),
         });
-        self.record(changes).await?;
+        self.record(changes).await
+    }
+
+    /// Marks backups as damaged, and fails if there are any.
+    async fn report_damage(&self, mut damaged: BTreeMap<String, String>) -> Result<()> {
+        self.record_damage(&damaged).await?;
         let (count, state) = (damaged.len(), self.context.state());
         let Some((id, cause)) = damaged.pop_first() else { return Ok(()) };
         let backup = self.entry(&state, &id).map_or(id, |it| it.meta.name.to_string());

@@ -1,6 +1,7 @@
 //! Repository maintenance and control-plane backups, through the CLI.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -54,6 +55,34 @@ fn back_up(lab: &Lab) -> Result<BackupView> {
 
 fn show(lab: &Lab, backup: &BackupView) -> Result<BackupView> {
     lab.cli().json(&["backup", "show", &backup.meta.id.to_string()])
+}
+
+#[test]
+fn damage_that_a_restore_or_full_backup_meets_is_recorded_and_healed() -> Result<()> {
+    let plan = Plan { name: "heal".to_owned(), members: 1, hosts: 1, driver: Driver::Simulated };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let dir = lab.add_repository()?;
+        create_vm(lab)?;
+        for (copy, is_restored_first) in [("one", true), ("two", false)] {
+            let damaged = [back_up(lab)?, back_up(lab)?];
+            let script =
+                "for pack in packs/*/*; do echo damage | dd of=$pack seek=999 conv=notrunc; done";
+            process::output(Command::new("sh").args(["-ec", script]).current_dir(&dir))?;
+            let healed: BackupView = if is_restored_first {
+                fails(lab, &format!("backup restore {} --as bad", damaged[0].meta.id), "damaged")?;
+                back_up(lab)?
+            } else {
+                lab.cli().json(&["backup", "create", "web", "--full"])?
+            };
+            for backup in &damaged {
+                wait::for_true("the mark", LIMIT, || {
+                    Ok(show(lab, backup)?.state == BackupState::Damaged)
+                })?;
+            }
+            succeeds(lab, &format!("backup restore {} --as {copy}", healed.meta.id), "")?;
+        }
+        Ok(())
+    })
 }
 
 #[test]

@@ -66,6 +66,9 @@ struct SettingsArgs {
     /// Name the S3 server's site, whose bandwidth cap then does not apply
     #[arg(long)]
     site: Option<Name>,
+    /// Verify all backups at this interval instead of weekly; 0 for never
+    #[arg(long, value_name = "DAYS")]
+    verify_days: Option<u32>,
     /// Keep the newest N backups of each VM
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
@@ -100,6 +103,7 @@ impl SettingsArgs {
         spec.default |= self.default;
         spec.host = self.host.or(spec.host);
         spec.control_plane_key = self.control_plane_key.or(spec.control_plane_key);
+        spec.verify_days = self.verify_days.or(spec.verify_days);
         let keep = &mut spec.retention;
         keep.last = self.keep_last.unwrap_or(keep.last);
         keep.daily = self.keep_daily.unwrap_or(keep.daily);

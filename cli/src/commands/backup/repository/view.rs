@@ -37,6 +37,10 @@ pub(super) fn show(invocation: &Invocation, repository: &RepositoryView) -> Stri
         .push("default", Cell::new(if spec.default { "yes" } else { "no" }))
         .push("projects", Cell::new(if projects.is_empty() { "all" } else { &projects }))
         .push("keeps", Cell::new(retention(spec.retention)))
+        .push(
+            "verified",
+            Cell::or_dash(spec.verify_interval_days().map(|days| format!("every {days} day(s)"))),
+        )
         .push("object lock", Cell::or_dash(lock.map(|days| format!("{days} day(s)"))))
         .push("host", Cell::or_dash(spec.host.as_ref()))
         .push("key", Cell::new(key))

@@ -140,6 +140,9 @@ impl Transaction<'_> {
         match (outcome, job.zip(new_host)) {
             (BackupOutcome::Complete { metadata, statistics }, _) => {
                 self.complete_backup(id, metadata, statistics);
+                if request.full {
+                    self.suspect_damage(request.repository);
+                }
             }
             // The VM has migrated, so its new host continues.
             (BackupOutcome::Failed { .. }, Some((job, host))) => {
@@ -315,11 +318,13 @@ impl Transaction<'_> {
         let Some(backup) = self.backup(id).filter(|it| it.status.metadata.is_some()) else {
             return;
         };
+        let vm = backup.spec.origin.vm;
         if let (None, Some(damage)) = (&backup.status.error, &damage) {
             self.emit_for_backup(EventKind::BackupDamaged, id, &format!("is damaged: {damage}"));
         }
         let now = Some(self.clock);
         self.modify::<BackupSpec, _>(id, |_, it| (it.verified_at, it.error) = (now, damage));
+        self.avoid_damaged_backup(vm);
     }
 
     fn emit_for_backup(&mut self, kind: EventKind, id: ObjectId, text: &str) {

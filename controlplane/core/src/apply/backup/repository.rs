@@ -127,10 +127,22 @@ impl Transaction<'_> {
         let mut queue: Vec<_> = self.maintenance_queue(id).cloned().collect();
         check_limit(queue.len(), MAINTENANCE_QUEUE_MAX, "queued tasks per repository")?;
         self.begin_operation(operation, kind, OperationSubject::Repository(id))?;
+        let (kind, now) = (task.to_string(), self.clock);
         queue.push(QueuedTask { operation, task });
-        self.modify::<RepositorySpec, _>(id, |_, status| status.queue = queue);
+        self.modify::<RepositorySpec, _>(id, |_, status| {
+            status.queue = queue;
+            status.queued_at.insert(kind, now);
+        });
         self.emit(EventKind::MaintenanceRequested, ResourceId::Repository(id), message);
         Ok(Outcome::Operation(operation))
+    }
+
+    /// Makes the leader look for the packs that a reader has marked as damaged.
+    pub(crate) fn suspect_damage(&mut self, id: ObjectId) {
+        let index = self.applied;
+        if !self.is_from_0_2 {
+            self.modify::<RepositorySpec, _>(id, |_, status| status.suspected_in = Some(index));
+        }
     }
 
     pub(crate) fn cancel_maintenance(&mut self, id: ObjectId, reason: &str) {

@@ -84,16 +84,18 @@ impl State {
         }
         let unfinished =
             vm.status.restore.clone().filter(|it| it.disks.is_empty() && !it.cancelled);
-        let mut restore = unfinished.or_else(|| {
-            let backup = self.latest_backup(vm.meta.id)?;
-            let id = OperationId::from_uuid(backup.meta.id.as_uuid());
-            (vm.spec.ha == HaPolicy::Restore && backup.meta.project == vm.meta.project)
-                .then(|| restore_of(backup, id, RestorePurpose::Recovery))
-        })?;
+        let mut restore = unfinished.or_else(|| self.restore_of_latest(vm))?;
         if !matches!(restore.purpose, RestorePurpose::BootTest(_)) {
             restore.purpose = RestorePurpose::Recovery;
         }
         Some(restore)
+    }
+
+    fn restore_of_latest(&self, vm: &Vm) -> Option<Box<DesiredRestore>> {
+        let backup = self.latest_backup(vm.meta.id)?;
+        let id = OperationId::from_uuid(backup.meta.id.as_uuid());
+        (vm.spec.ha == HaPolicy::Restore && backup.meta.project == vm.meta.project)
+            .then(|| restore_of(backup, id, RestorePurpose::Recovery))
     }
 
     fn source_of(&self, restore: &DesiredRestore) -> Option<&Backup> {
@@ -251,6 +253,10 @@ impl Transaction<'_> {
     /// the report, because the power state does not tell how the restore is doing.
     pub(crate) fn observe_restore(&mut self, report: &ObservedVm) -> bool {
         let Some(restore) = self.active_restore(report.id) else { return false };
+        if report.restore.as_ref().is_some_and(|seen| seen.error.is_some()) {
+            self.suspect_damage(restore.repository);
+            self.avoid_damaged_backup(report.id);
+        }
         let is_test = matches!(restore.purpose, RestorePurpose::BootTest(_));
         let error = match report.restore.as_deref() {
             Some(seen) if seen.id == restore.id && seen.has_ended => seen.error.clone(),
@@ -262,6 +268,24 @@ impl Transaction<'_> {
         };
         self.end_restore(report.id, &restore, error);
         true
+    }
+
+    /// Gives a VM's failover the next best backup, if its host has failed to read a damaged one.
+    pub(crate) fn avoid_damaged_backup(&mut self, id: VmId) -> Option<()> {
+        let (vm, restore) =
+            self.vm(id).zip(self.active_restore(id)).filter(|_| !self.is_from_0_2)?;
+        self.restore_progress(vm)?.error?;
+        // Only the restore of a failover has its backup's id. A user's choice is never replaced.
+        let damaged = self.source_of(&restore).filter(|it| {
+            it.state() == BackupState::Damaged && it.meta.id.as_uuid() == restore.id.as_uuid()
+        })?;
+        let next = self.restore_of_latest(vm)?;
+        let message =
+            format!("{vm}: {damaged} is damaged, so {} is restored", self.source_of(&next)?);
+        self.update_vm(id, |status| status.restore = Some(next));
+        self.touch(id);
+        self.emit(EventKind::VmRestoreFailed, ResourceId::Vm(id), message);
+        Some(())
     }
 
     /// Cancels a restore or boot test. The operation of a restore stays open until the host

@@ -8,7 +8,7 @@ use novacron_protocol::backup::repository::{
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::REPOSITORIES_MAX;
 use novacron_protocol::version::Version;
-use novacron_protocol::{ByteCount, ObjectId, OperationId, Timestamp};
+use novacron_protocol::{ByteCount, LogIndex, ObjectId, OperationId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -41,6 +41,12 @@ pub struct RepositoryStatus {
     pub queue: Vec<QueuedTask>,
     /// The latest result by kind of task.
     pub results: BTreeMap<String, MaintenanceResult>,
+    /// When each kind of task was last queued.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub queued_at: BTreeMap<String, Timestamp>,
+    /// The latest log entry that reported a read which may have found damage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suspected_in: Option<LogIndex>,
 }
 
 /// A running or waiting maintenance task.

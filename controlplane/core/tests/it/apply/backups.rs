@@ -12,16 +12,18 @@ use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_controlplane_core::resources::operation::{BACKUP_TIMEOUT, OperationStatus};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
-use novacron_protocol::ObjectId;
 use novacron_protocol::backup::catalog::{
     BackupConsistency, BackupMetadata, BackupOrigin, BackupOutcome, BackupReport, BackupState,
     BackupStatistics, CoverageStatus, DesiredBackup,
 };
-use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
+use novacron_protocol::backup::repository::{
+    MaintenanceTask, RepositoryLocation, RepositorySettings,
+};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::vm::{HaPolicy, VmSpec, VmState};
+use novacron_protocol::{ObjectId, Timestamp};
 
 use crate::fixture::{Fixture, code, host, id, name, new_vm, operation, vm};
 
@@ -280,4 +282,30 @@ fn recovery_point_is_the_time_of_the_data_and_not_of_the_report() {
     let recent = scheduled(&mut lab, LOCAL);
     report(&mut lab, 1, &recent, true).unwrap();
     assert_eq!(assess(&mut lab), (CoverageStatus::Unscheduled, String::new()));
+}
+
+#[test]
+fn repository_is_verified_weekly_also_after_a_clock_was_ahead() {
+    let (mut lab, repository) = (cluster(), object(LOCAL));
+    let finish = |n| RepositoryCommand::Finish {
+        repository,
+        operation: operation(n),
+        result: Ok(String::new().into()),
+    };
+    lab.apply(finish(LOCAL)).unwrap();
+    let due = |lab: &Fixture, day: u64| {
+        lab.state
+            .due_maintenance(lab.state.repository(repository).unwrap(), Timestamp(day * 86_400_000))
+    };
+    assert_eq!([due(&lab, 6), due(&lab, 8)], [None, Some(MaintenanceTask::Verify)]);
+    lab.now = 400 * 86_400;
+    lab.apply(RepositoryCommand::Start {
+        repository,
+        task: MaintenanceTask::Verify,
+        operation: operation(1),
+    })
+    .unwrap();
+    assert_eq!(due(&lab, 500), None);
+    lab.apply(finish(1)).unwrap();
+    assert_eq!([9, 406, 407].map(|day| due(&lab, day).is_some()), [true, false, true]);
 }

@@ -2,7 +2,8 @@
 
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{
-    BackupCommand, BootTestRequest, HostCommand, OperationCommand, VmAction, VmCommand,
+    BackupCommand, BootTestRequest, CatalogChange, HostCommand, OperationCommand,
+    RepositoryCommand, VmAction, VmCommand,
 };
 use novacron_controlplane_core::resources::vm::StoredVmStatus;
 use novacron_protocol::ByteCount;
@@ -11,7 +12,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{DataDisk, HaPolicy, StopMode, TargetState, VmSpec, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 
-use super::backups::{cluster, jobs, object, report, start};
+use super::backups::{LOCAL, cluster, jobs, object, report, scheduled, start};
 use super::disk_moves::can_fail_over;
 use crate::fixture::{Fixture, field, host, name, new_vm, operation, vm};
 
@@ -142,6 +143,36 @@ fn ha_restore_fails_over_only_with_a_backup() {
             (TargetState::Running, purpose)
         );
     }
+}
+
+#[test]
+fn failover_uses_an_earlier_backup_if_the_latest_is_damaged() {
+    let mut lab = backed_up(cluster());
+    let latest = scheduled(&mut lab, LOCAL);
+    report(&mut lab, 1, &latest, true).unwrap();
+    lab.edit(1, VmSpec { ha: HaPolicy::Restore, ..*new_vm(1, "db").spec }, 2).unwrap();
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let generation = lab.state.host(host(1)).unwrap().status.generation;
+    let moves = vec![(vm(1), Some(host(2)))];
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    let source = |lab: &Fixture| status(lab, 1).restore.as_ref().unwrap().manifest;
+    let damage = |lab: &mut Fixture| {
+        let (backup, damage) = (source(lab), Some("a pack is missing".to_owned()));
+        let changes = vec![CatalogChange::Verified { backup, damage }];
+        lab.apply(RepositoryCommand::Record { repository: object(LOCAL), changes }).unwrap();
+    };
+    // The host may have read all data before the damage, and the guest may be running.
+    damage(&mut lab);
+    assert_eq!(source(&lab), latest.manifest);
+
+    let (id, generation) = (status(&lab, 1).restore.as_ref().unwrap().id, status(&lab, 1).revision);
+    let error = Some("a pack is missing".to_owned());
+    let restore = Some(Box::new(ObservedRestore { id, percent: 0, has_ended: false, error }));
+    let vms =
+        vec![ObservedVm { restore, ..ObservedVm::new(vm(1), generation, VmState::Preparing) }];
+    lab.apply(HostCommand::Observe { host: host(2), generation, vms }).unwrap();
+    assert_eq!(source(&lab), object(1));
 }
 
 #[test]

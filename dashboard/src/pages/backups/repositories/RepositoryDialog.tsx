@@ -129,6 +129,15 @@ export function RepositoryDialog({ old, onClose }: { old?: Repository; onClose: 
           onChange={(count) => bind("retention").onChange({ ...retention, [period]: count || 0 })}
         />
       ))}
+      <NumberField
+        label="Verify every (days)"
+        name="/spec/verify_days"
+        placeholder="7"
+        hint="Reads all data; 0 for never"
+        min={0}
+        value={spec.verify_days ?? Number.NaN}
+        onChange={(days) => setSpec({ ...spec, verify_days: Number.isNaN(days) ? null : days })}
+      />
       <TextField
         label="Maintenance host"
         hint="Only if the members cannot reach the repository"
