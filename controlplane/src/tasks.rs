@@ -31,6 +31,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 pub trait LeaderTask: Send + Sync {
     /// The name in the API and in metrics.
     const NAME: &str;
+    /// Whether the task is safe on the outdated state of a cluster in recovery mode.
+    const RUNS_IN_RECOVERY_MODE: bool = false;
 
     fn cluster(&self) -> &ClusterHandle;
 
@@ -81,6 +83,11 @@ impl LeaderTasks {
             let runs = Arc::new(TaskRuns::default());
             self.0.lock().insert(T::NAME, Arc::clone(&runs));
             let lead = async {
+                // Only an offline restore begins recovery mode, so it never interrupts a task.
+                while !T::RUNS_IN_RECOVERY_MODE && task.cluster().state().recovery_mode().is_some()
+                {
+                    sleep(RESTART_DELAY).await;
+                }
                 Box::pin(task.lead(&runs)).await;
                 sleep(RESTART_DELAY).await;
             };

@@ -7,6 +7,7 @@ pub(crate) mod doctor;
 pub(crate) mod dwcp;
 pub(crate) mod event;
 pub(crate) mod ha;
+mod recovery;
 pub(crate) mod support_bundle;
 pub(crate) mod upgrade;
 
@@ -60,6 +61,14 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Show how the hosts differ from the backup that was restored
+    Differences,
+    /// Accept those differences, and end the recovery mode that follows a restore
+    Accept {
+        /// Go on without the hosts that have not reported, although they may have newer disks
+        #[arg(long)]
+        force: bool,
+    },
     /// Show the cluster CA and the progress of a rotation
     Ca {
         /// Replace the CA certificates in the CLI's context file with the current ones
@@ -97,6 +106,8 @@ pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> CliResult
                 if without_images { ImageInclusion::LeftOut } else { ImageInclusion::Included };
             backup::take(invocation, &args, images)
         }
+        ClusterCommand::Differences => recovery::differences(invocation),
+        ClusterCommand::Accept { force } => recovery::accept(invocation, force),
         ClusterCommand::Ca { save } => ca::show(invocation, save),
         ClusterCommand::RotateCa { strict, detach } => {
             ca::rotate(invocation, RotateCa { strict }, detach)

@@ -118,6 +118,7 @@ impl Transaction<'_> {
             let message = format!("the cluster is {phase}");
             return Err(Rejection::new(RejectionCode::WrongPhase, message));
         }
+        self.check_recovery_mode(command)?;
         match command {
             Command::Create(manifest) => self.create_any(manifest),
             Command::Update { manifest, expected } => self.update_any(manifest, *expected),
@@ -172,6 +173,7 @@ impl Transaction<'_> {
             C::Recover { survivor, last } => self.recover(*survivor, *last),
             C::Disarm { reason } => self.disarm(reason),
             C::Arm => self.arm(),
+            C::AcceptRestore { force } => self.accept_restore(*force),
             C::CorrectTime { to } => Ok(self.correct_time(*to)),
             C::Upgrade { to } => self.finalize_upgrade(*to),
         }

@@ -91,6 +91,8 @@ const GENERAL: Option<&str> = Some(GENERAL_RULE);
 
 conditions! {
     Members {
+        "recovery-mode": Failure, GENERAL, checks::recovery_mode,
+            "review `novacron cluster differences`, then run `novacron cluster accept`";
         "member-unreachable": Outage, Some("member-unreachable"), each!(member_unreachable),
             "restart the member, or replace it with `novacron member add --replace NAME`";
         "member-not-voting": Notice, GENERAL, each!(member_not_voting),

@@ -64,7 +64,7 @@ use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
 use crate::resources::network::managed::NetworkLedger;
 use crate::resources::operation::{Operation, OperationKey, OperationSubject, VolumeMove};
-use crate::resources::restore::RestoreInfo;
+use crate::resources::restore::{RecoveryMode, RestoreInfo};
 use crate::resources::scheduling::rebalance::RebalancerState;
 use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::scheduling::usage::UsageLedger;
@@ -98,6 +98,8 @@ pub struct State {
     pub(crate) revoked: OrdMap<Peer, Timestamp>,
     pub(crate) rejoined: OrdMap<HostId, Timestamp>,
     pub(crate) last_restore: Option<RestoreInfo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) recovery_mode: Option<RecoveryMode>,
     pub(crate) disarmed: Option<Disarmed>,
     pub(crate) pki: PkiState,
     pub(crate) access_token_keys: AccessTokenKeys,
@@ -430,6 +432,11 @@ impl State {
         self.last_restore.as_ref()
     }
 
+    /// Set from a restore until an admin accepts it.
+    pub fn recovery_mode(&self) -> Option<&RecoveryMode> {
+        self.recovery_mode.as_ref()
+    }
+
     /// Whether `vm` may be running although the cluster state assigns it to no host.
     ///
     /// This can happen after the control plane is restored from a backup: the VM may have been
@@ -442,9 +449,11 @@ impl State {
     }
 
     /// Builds the desired state for `host`'s agent: its VMs and disk replicas. Returns `None` if
-    /// the host is unknown or has not reported its VMs since a restore.
+    /// the host is unknown or has not reported its VMs since a restore, and in recovery mode.
     pub fn desired_set(&self, host: HostId) -> Option<DesiredSet> {
-        let host = self.host(host).filter(|host| !host.status.needs_resync)?;
+        let host = self
+            .host(host)
+            .filter(|host| !host.status.needs_resync && self.recovery_mode.is_none())?;
         let placed = self.vms_on(host.meta.id).map(|vm| vm.desired_on(host.meta.id));
         let mut vms: Vec<_> = placed.chain(host.status.leftovers.iter().cloned()).collect();
         vms.sort_unstable_by_key(|entry| entry.id);

@@ -27,6 +27,7 @@ pub struct AlertService {
 
 impl LeaderTask for AlertService {
     const NAME: &str = "alerts";
+    const RUNS_IN_RECOVERY_MODE: bool = true;
 
     fn cluster(&self) -> &ClusterHandle {
         &self.sender.cluster

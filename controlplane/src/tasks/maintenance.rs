@@ -39,6 +39,7 @@ enum Job {
 
 impl LeaderTask for MaintenanceContext {
     const NAME: &str = "repositories";
+    const RUNS_IN_RECOVERY_MODE: bool = true;
 
     fn cluster(&self) -> &ClusterHandle {
         &self.source.cluster
@@ -56,15 +57,16 @@ async fn maintain(context: &MaintenanceContext, runs: &TaskRuns) {
         running.retain(|_, handle| !handle.is_finished());
         let state = states.borrow_and_update().clone();
         let deleting: BTreeSet<_> = state.deleting_backups().map(|it| it.spec.repository).collect();
+        let is_current = state.recovery_mode().is_none();
         let mut wanted = BTreeSet::new();
         for repository in state.repositories() {
             let (id, name) = (repository.meta.id, &repository.meta.name);
-            if repository.status.ready {
+            if repository.status.ready && is_current {
                 wanted.insert(Job::Upkeep(id));
                 let start = || tasks.spawn(upkeep::run(context.clone(), id));
                 running.entry(Job::Upkeep(id)).or_insert_with(start);
             }
-            if deleting.contains(&id) {
+            if deleting.contains(&id) && is_current {
                 wanted.insert(Job::Deletions(id));
                 let start = || tasks.spawn(delete_backups(context.clone(), name.clone()));
                 running.entry(Job::Deletions(id)).or_insert_with(start);

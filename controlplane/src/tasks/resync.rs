@@ -69,6 +69,7 @@ enum ResyncError {
 
 impl LeaderTask for HostResyncer {
     const NAME: &str = "resync";
+    const RUNS_IN_RECOVERY_MODE: bool = true;
 
     fn cluster(&self) -> &ClusterHandle {
         &self.cluster

@@ -216,6 +216,7 @@ def restore(pods):
     CONTEXT.write_text(pods[0].exec("novacron-controlplane", "admin-context"))
     wait_for_cluster(pods)
     assert "first" in novacron("vm", "list")
+    novacron("cluster", "accept", "--force")
     wait_for_vm("third")
 
 

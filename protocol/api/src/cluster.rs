@@ -2,6 +2,7 @@
 
 pub mod doctor;
 pub mod overview;
+pub mod recovery;
 
 use novacron_protocol::cluster::ClusterCounts;
 use novacron_protocol::cluster::drill::{BlastRadius, DrillResult, StartDrill};

@@ -48,6 +48,16 @@ impl Fleet {
         self.cli.json(&["cluster", "status"])
     }
 
+    /// Ends recovery mode once all hosts have reported.
+    ///
+    /// # Errors
+    /// If that takes longer than `limit`.
+    pub fn accept_restore(&self, limit: Duration) -> Result<()> {
+        wait::for_true("all hosts to report", limit, || {
+            self.cli.run_line("cluster accept").map(|_| true)
+        })
+    }
+
     /// Returns the name of the current leader.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 mod drill;
 mod join;
 mod recovery;
+mod recovery_mode;
 mod restore;
 mod time;
 mod upgrade;

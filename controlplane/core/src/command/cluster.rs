@@ -49,6 +49,8 @@ pub enum ClusterCommand {
     Upgrade { to: Version },
     /// Sets the cluster's time back after a leader's clock was ahead.
     CorrectTime { to: Timestamp },
+    /// Ends recovery mode. With `force`, also if some hosts have not reported.
+    AcceptRestore { force: bool },
 }
 
 impl ClusterCommand {
@@ -64,6 +66,7 @@ impl ClusterCommand {
             | Self::Recover { .. }
             | Self::Disarm { .. }
             | Self::Arm
+            | Self::AcceptRestore { .. }
             | Self::CorrectTime { .. }
             | Self::Upgrade { .. } => Version::FIRST,
         }

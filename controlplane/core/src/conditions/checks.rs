@@ -18,6 +18,7 @@ use crate::resources::member::{Member, MemberRole};
 use crate::resources::pool::StoragePool;
 use crate::resources::scheduling::group::InstanceGroup;
 use crate::resources::vm::{ObservedState, Vm};
+use crate::state::State;
 use crate::store::Object;
 
 /// Maximum number of stray instances in one message.
@@ -182,9 +183,23 @@ pub(super) fn pool_unhealthy(
 }
 
 pub(super) fn disarmed(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
-    let condition = state.cluster().zip(state.disarmed()).map(|(cluster, disarmed)| {
-        let message = format!("automatic failover is disarmed: {}", disarmed.reason);
-        Condition { object: None, name: cluster.name.clone(), project: None, message }
+    of_cluster(
+        state,
+        state.disarmed().map(|it| format!("automatic failover is disarmed: {}", it.reason)),
+    )
+}
+
+pub(super) fn recovery_mode(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
+    let message = "the cluster is in recovery mode: HA VMs stay off, and no VM can be changed";
+    of_cluster(state, state.recovery_mode().map(|_| message.to_owned()))
+}
+
+fn of_cluster(state: &State, message: Option<String>) -> Vec<Condition> {
+    let condition = state.cluster().zip(message).map(|(cluster, message)| Condition {
+        object: None,
+        name: cluster.name.clone(),
+        project: None,
+        message,
     });
     Vec::from_iter(condition)
 }

@@ -182,6 +182,12 @@ impl FleetController {
         commands.extend(self.new_observations(state));
         commands.extend(self.new_overrides(state));
         commands.extend(self.new_replicas(now, state));
+        if state.is_ahead_of(at) {
+            commands.push(ClusterCommand::CorrectTime { to: at }.into());
+        }
+        if state.recovery_mode().is_some() {
+            return commands;
+        }
         let mut plan = state.clone();
         let withheld = self.locked_keys.withheld_hosts(state);
         commands.extend(self.failovers(now, &mut plan, &withheld));
@@ -190,9 +196,6 @@ impl FleetController {
         commands.extend(self.replica_placer.placements(now, &mut plan));
         commands.extend(drains(state, at, &withheld));
         commands.extend(expiries(state, at));
-        if state.is_ahead_of(at) {
-            commands.push(ClusterCommand::CorrectTime { to: at }.into());
-        }
         if state.late_reservations(at).next().is_some() {
             commands.push(FederationCommand::Reservation(ReservationCommand::Expire).into());
         }

@@ -82,6 +82,9 @@ pub enum EventKind {
     /// The cluster was restored from a backup.
     #[strum(to_string = "cluster.restored")]
     ClusterRestored,
+    /// An admin ended the recovery mode that follows a restore.
+    #[strum(to_string = "cluster.restore-accepted")]
+    ClusterRestoreAccepted,
     /// The cluster's time was set back after a leader's clock had been ahead.
     #[strum(to_string = "cluster.time-corrected")]
     ClusterTimeCorrected,

@@ -1,5 +1,6 @@
 //! Record of a restore from backup or a recovery from quorum loss.
 
+use imbl::Vector;
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -24,5 +25,28 @@ impl RestoreInfo {
     /// jump to the restore time in seconds since 1970.
     pub(crate) fn attempts(&self) -> u32 {
         u32::try_from(self.at.0 / 1000).unwrap_or(u32::MAX)
+    }
+}
+
+/// The mode of a restored cluster until an admin accepts what its hosts have reported. Hosts get no
+/// desired state meanwhile, so the outdated records start and delete nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryMode {
+    /// The time of the last change that the backup has.
+    pub state_at: Timestamp,
+    /// The first ways in which the hosts differ from the backup, each as a sentence.
+    pub differences: Vector<String>,
+    /// Number of further differences.
+    pub omitted: u32,
+}
+
+impl RecoveryMode {
+    const DIFFERENCES_MAX: usize = 1_000;
+
+    pub(crate) fn record(&mut self, difference: &str) {
+        match self.differences.len() < Self::DIFFERENCES_MAX {
+            true => self.differences.push_back(difference.to_owned()),
+            false => self.omitted = self.omitted.saturating_add(1),
+        }
     }
 }

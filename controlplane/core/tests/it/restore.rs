@@ -23,8 +23,14 @@ const HOSTS: u128 = 3;
 /// Time of the simulated restore in seconds since 1970, later than any time in the test fixture.
 const LATER_S: u64 = 1_763_713_201;
 
-/// A cluster restored from `backup`.
+/// A cluster restored from `backup`, whose admin has not waited for any host.
 pub(crate) fn restored(backup: &State) -> Fixture {
+    let mut lab = in_recovery_mode(backup);
+    lab.apply(ClusterCommand::AcceptRestore { force: true }).unwrap();
+    lab
+}
+
+fn in_recovery_mode(backup: &State) -> Fixture {
     let state = backup.clone().restored(&restore_params(backup, LATER_S)).unwrap();
     Fixture { index: state.applied().0, state, now: LATER_S + 1 }
 }
@@ -81,7 +87,7 @@ fn counters_resume_above_any_value_of_the_lost_cluster() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     let backup = lab.state.clone();
-    let after_restore = restored(&backup).state;
+    let after_restore = in_recovery_mode(&backup).state;
     let members: Vec<MemberId> = after_restore.members().map(|member| member.meta.id).collect();
     assert_eq!(members, [MemberId(LATER_S)], "the old members are removed");
     let restore = after_restore.last_restore().unwrap();
@@ -325,24 +331,39 @@ fn replica_of_a_vm_that_the_backup_lacks_is_retained() {
 }
 
 #[test]
-fn copy_left_by_a_failover_after_the_backup_becomes_volumes() {
+fn copy_left_by_a_failover_after_the_backup_becomes_volumes_whichever_host_reports_first() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
     lab.run_vm(1, "web", 1);
-    let mut after = restored(&lab.state);
-    let DesiredSet { generation, mut vms, .. } = lab.state.desired_set(host(1)).unwrap();
+    let backup = lab.state.clone();
+    let old = lab.state.desired_set(host(1)).unwrap();
     let hosts = vec![(host(1), Connectivity::Disconnected)];
     lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     let moves = vec![(vm(1), Some(host(2)))];
-    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    lab.apply(HostCommand::FailOver { host: host(1), generation: old.generation, moves }).unwrap();
+    let new = lab.state.desired_set(host(2)).unwrap();
 
-    resync(&mut after, 2, &lab.state.desired_set(host(2)).unwrap());
-    let held = vec![(vms.remove(0), VmState::Stopped)];
-    after.apply(HostCommand::ResyncVms { host: host(1), held }).unwrap();
-    after.apply(HostCommand::FinishResync { host: host(1), generation, vms: vec![vm(1)] }).unwrap();
-    let left = after.state.desired_set(host(1)).unwrap().vms.remove(0);
-    assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
+    for order in [[(2, &new), (1, &old)], [(1, &old), (2, &new)]] {
+        let (mut after, accept) =
+            (in_recovery_mode(&backup), ClusterCommand::AcceptRestore { force: false });
+        for (n, set) in order {
+            assert!(after.apply(accept.clone()).unwrap_err().message.contains("not reported"));
+            // Without a lease, both hosts have stopped the VM.
+            let (host, held) = (host(n), vec![(set.vms[0].clone(), VmState::Stopped)]);
+            after.apply(HostCommand::ResyncVms { host, held }).unwrap();
+            let (generation, vms) = (set.generation, vec![vm(1)]);
+            after.apply(HostCommand::FinishResync { host, generation, vms }).unwrap();
+        }
+        assert_eq!([1, 2].map(|n| after.state.desired_set(host(n))), [None, None]);
+        assert!(after.act(1, VmAction::Start, 5).unwrap_err().message.contains("recovery mode"));
+        let differences = &after.state.recovery_mode().unwrap().differences;
+        assert!(differences.iter().any(|it| it.contains("h1 has an older copy of VM web")));
+        after.apply(accept).unwrap();
+        assert_eq!(after.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
+        let left = after.state.desired_set(host(1)).unwrap().vms.remove(0);
+        assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
+    }
 }
 
 #[derive(Debug, Clone)]

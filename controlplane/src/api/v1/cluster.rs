@@ -7,6 +7,7 @@ mod dwcp;
 pub(super) mod ha;
 pub(super) mod overview;
 mod prometheus;
+mod recovery;
 pub(super) mod upgrade;
 
 use novacron_api::ProblemCode;
@@ -28,6 +29,10 @@ pub(super) fn group() -> RouteGroup {
     RouteGroup::new("cluster", AccessKind::Cluster)
         .with(routes![show, diagnose, dwcp::status])
         .with(routes![prometheus::scrape].map(|it| it.needs(Verb::Read, AccessKind::Metrics)))
+        .with(routes![recovery::show_recovery].map(|it| it.needs(Verb::Read, AccessKind::Members)))
+        .with(
+            routes![recovery::accept_restore].map(|it| it.needs(Verb::Write, AccessKind::Members)),
+        )
         // A backup contains the CA key.
         .with(routes![backup::backup].map(|it| it.needs(Verb::Reveal, AccessKind::Keys)))
 }

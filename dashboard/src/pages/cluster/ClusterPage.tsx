@@ -8,6 +8,7 @@ import { Doctor } from "./Doctor";
 import { Drills } from "./Drills";
 import { Links } from "./Links";
 import { Members } from "./Members";
+import { Recovery } from "./Recovery";
 import { Settings } from "./Settings";
 import { Upgrade } from "./Upgrade";
 
@@ -17,6 +18,7 @@ const TABS = [
   { path: "links", label: "Links", Content: Links },
   { path: "upgrade", label: "Upgrade", Content: Upgrade },
   { path: "drills", label: "Drills", Content: Drills },
+  { path: "recovery", label: "Recovery", Content: Recovery },
   { path: "settings", label: "Settings", Content: Settings },
 ];
 

@@ -71,6 +71,14 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
             ensure!(after == before, "VMs differ after the restore:\n{before:?}\n{after:?}");
             Ok(true)
         })?;
+        let differences = restored.cli.run_line("cluster differences")?;
+        ensure!(differences.contains("VM late re-registered"), "{differences}");
+        ensure!(restored.create("new", "tiny").is_err(), "a VM was created in recovery mode");
+        restored.accept_restore(LIMIT)?;
+        // Each of these ends only when the VM's host has acted on its new desired state.
+        for vm in restored.vms()?.iter().filter(|vm| vm.state == VmStatus::Running) {
+            restored.cli.run(&["vm", "start", vm.meta.name.as_str()])?;
+        }
         let domains: Vec<Vec<u8>> = lab
             .hosts
             .iter()
@@ -180,6 +188,7 @@ mod long {
             lab.members[0].wipe()?;
             lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
             lab.members[0].daemon.start()?;
+            fleet.accept_restore(LIMIT)?;
             fleet.wait_state("web", VmStatus::Running, LIMIT)?;
             ensure!(
                 hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu,

@@ -230,6 +230,9 @@ mod long {
             west.members[0].wipe()?;
             west.members[0].restore(&backup, &["--key-file", &key])?;
             west.members[0].daemon.start()?;
+            wait::until("the API", LIMIT, || {
+                west.cli().run_line("cluster accept --force").map(Some)
+            })?;
             clusters.heal()?;
             wait::for_true("west to be the standby cluster", LIMIT, || {
                 Ok(show(&clusters.west)?.role == RecoveryRole::Standby)

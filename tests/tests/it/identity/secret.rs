@@ -171,6 +171,7 @@ fn back_up_and_restore(lab: &mut Lab) -> Result<Fleet> {
     wait::for_true("the host to report its VM", LIMIT, || {
         Ok(fleet.cli.run(&["vm", "user-data", "late"])? == SCRIPT)
     })?;
+    fleet.accept_restore(LIMIT)?;
     boot(&fleet, "restored")?;
     check_no_plaintext(lab)?;
     Ok(fleet)

@@ -20,7 +20,7 @@ use crate::resources::actor::Actor;
 use crate::resources::event::EventKind;
 use crate::resources::image::ImageSpec;
 use crate::resources::operation::{OperationStatus, OperationSubject};
-use crate::resources::restore::RestoreInfo;
+use crate::resources::restore::{RecoveryMode, RestoreInfo};
 use crate::state::State;
 
 /// Parameters of [`State::restored`].
@@ -69,6 +69,7 @@ impl State {
         }
         let from = self.applied;
         self.advance(LogIndex(count_from(*at).max(from.0 + 1)));
+        self.recovery_mode = Some(RecoveryMode { state_at: self.clock, ..RecoveryMode::default() });
         self.clock = *at;
         let mut tx = Transaction::new(&mut self, &Actor::System);
         tx.set_only_member(member);

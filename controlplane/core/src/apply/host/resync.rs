@@ -54,6 +54,7 @@ impl Transaction<'_> {
         self.set_inventory(id, inventory)?;
         let message =
             format!("host {name} re-registered: it joined after the restored backup was taken");
+        self.record_difference(&message);
         self.emit(EventKind::HostResynced, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }
@@ -68,16 +69,26 @@ impl Transaction<'_> {
         self.check_needs_resync(host)?;
         held.iter().try_for_each(|(vm, _)| self.check_user_data(&vm.spec))?;
         for (vm, state) in held {
+            let known = self.vm(vm.id).cloned();
+            let is_outdated = known.as_ref().is_some_and(|known| vm.epoch < known.status.epoch);
             if self.is_newer_on_host(host, vm, *state) {
                 self.import_vm(host, vm);
-            } else if *state == VmState::Stopped && vm.migration_role == MigrationRole::Resident {
+                // The host that the VM failed over from has reported first.
+                if let Some(known) = known.filter(|known| known.status.epoch < vm.epoch)
+                    && let Some(former) = self.host_of(&known).filter(|it| !it.status.needs_resync)
+                {
+                    self.release_stale_copy(former.meta.id, known.desired());
+                }
+            } else if (*state == VmState::Stopped || is_outdated)
+                && vm.migration_role == MigrationRole::Resident
+            {
                 self.release_stale_copy(host, vm.clone());
             }
         }
         Ok(Outcome::Host(host))
     }
 
-    /// Tells `host` to turn its stopped copy of a VM into volumes, if the VM belongs to another
+    /// Tells `host` to turn its copy of a VM into volumes, if the VM belongs to another
     /// host. A copy that `host` was already removing keeps its retention setting.
     fn release_stale_copy(&mut self, host: HostId, mut held: DesiredVm) {
         let is_elsewhere = self.vm(held.id).is_some_and(|vm| vm.hosts().all(|it| it != host));
@@ -86,6 +97,10 @@ impl Transaction<'_> {
         }
         if held.target != TargetState::Absent {
             held.retention = DiskRetention::All;
+            let (host, vm) = (self.host_name(Some(host)), &held.name);
+            self.record_difference(&format!(
+                "host {host} has an older copy of VM {vm}, whose disks will be kept as volumes"
+            ));
         }
         self.touch_host(host);
         self.add_leftover(host, held, TargetState::Absent);
@@ -147,6 +162,12 @@ impl Transaction<'_> {
         };
         let gone: Vec<VmId> = self.vms_on(host_id).filter(is_gone).map(|vm| vm.meta.id).collect();
         for id in &gone {
+            let difference = format!(
+                "{} is no longer on host {}",
+                self.resources.vms.require(*id)?,
+                self.host_name(Some(host_id))
+            );
+            self.record_difference(&difference);
             // The VM may have moved to a host that is now lost.
             let replicas = self.vm(*id).map(|vm| vm.status.replicas.clone()).unwrap_or_default();
             for replica in replicas.iter() {
@@ -210,6 +231,10 @@ impl Transaction<'_> {
             // The VM belongs to another host, and `host` is only deleting its outdated copy.
             // Copying its target state, `Absent`, into the cluster state would delete the real VM.
             Some(_) if held.target == TargetState::Absent => false,
+            // Each failover raises the epoch. After recovery mode, the older disks may be in use.
+            Some(_) if self.recovery_mode.is_some() && held.epoch != known.status.epoch => {
+                is_there && held.epoch > known.status.epoch
+            }
             Some(other) => {
                 let needs_resync = self.host(other).is_none_or(|host| host.status.needs_resync);
                 let was_given = migration_of(held).is_none()
@@ -299,6 +324,11 @@ impl Transaction<'_> {
             Some(_) => "updated from its host: it changed",
         };
         let message = format!("VM {name} {change} after the restored backup was taken");
+        let (project, host) = (&vm.meta.project, self.host_name(Some(host_id)));
+        self.record_difference(&format!(
+            "{message} (project {project}, host {host}, to be {})",
+            held.target
+        ));
         // The VM may have failed over from this host before the backup, and moved back afterwards.
         // The backup then still tells the host to delete its copy of the VM. Drop that instruction.
         for host in vm.hosts() {

@@ -150,6 +150,8 @@ samples!(commands: Command {
     "disarm": Command::Cluster(ClusterCommand::Disarm { .. }) => Command::Cluster(ClusterCommand::Disarm { reason: "new switch".to_owned() }),
     "correct-time": Command::Cluster(ClusterCommand::CorrectTime { .. }) =>
         Command::Cluster(ClusterCommand::CorrectTime { to: Timestamp(5) }),
+    "accept-restore": Command::Cluster(ClusterCommand::AcceptRestore { .. }) =>
+        Command::Cluster(ClusterCommand::AcceptRestore { force: true }),
     "arm": Command::Cluster(ClusterCommand::Arm) => Command::Cluster(ClusterCommand::Arm),
     "adopt-override": Command::Vm(VmCommand::AdoptOverride { .. }) => Command::Vm(VmCommand::AdoptOverride {
         host: host(1),

@@ -257,6 +257,8 @@ fn backup_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let (state, now) = (api.cluster.state(), api.clock.timestamp());
     let count = state.store::<BackupSpec>().len();
     out.gauge("novacron_backups", "Number of VM backups in the catalog", count)?;
+    let mode = usize::from(state.recovery_mode().is_some());
+    out.gauge("novacron_recovery_mode", "1 from a restore until an admin accepts it", mode)?;
     let vms = state.vms().map(|vm| state.backup_coverage(vm, now));
     let vms = count_by("status", CoverageStatus::VARIANTS.iter().copied(), vms);
     out.family("novacron_backup_coverage_vms", "Number of VMs, by backup `status`", vms)

@@ -1,0 +1,63 @@
+//! What a restored cluster refuses until an admin has accepted its differences from the backup.
+
+use novacron_protocol::backup::repository::MaintenanceTask;
+
+use crate::apply::transaction::Transaction;
+use crate::command::{BackupCommand, Command, HostCommand, RepositoryCommand, VmCommand};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::event::EventKind;
+use crate::resources::host::HostKey;
+
+impl Transaction<'_> {
+    /// Refuses the requests that would act on outdated records, or wait for hosts without saying why.
+    pub(crate) fn check_recovery_mode(&self, command: &Command) -> Result<(), Rejection> {
+        let must_wait = match command {
+            Command::Vm(
+                VmCommand::AdoptOverride { .. }
+                | VmCommand::RecordConsole { .. }
+                | VmCommand::RecordGuestAccess { .. },
+            ) => false,
+            Command::Vm(_)
+            | Command::Host(HostCommand::Drain { .. })
+            | Command::Backup(BackupCommand::Start(_) | BackupCommand::Delete { .. }) => true,
+            Command::Repository(RepositoryCommand::Start { task, .. }) => {
+                matches!(task, MaintenanceTask::Prune { .. })
+            }
+            _ => false,
+        };
+        if must_wait && self.recovery_mode.is_some() {
+            return Err(conflict!(
+                "the cluster is in recovery mode after a restore; review `novacron cluster \
+                 differences`, then run `novacron cluster accept`"
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn record_difference(&mut self, difference: &str) {
+        if let Some(mode) = &mut self.recovery_mode {
+            mode.record(difference);
+        }
+    }
+
+    pub(crate) fn accept_restore(&mut self, force: bool) -> ApplyResult {
+        if self.recovery_mode.is_none() {
+            return Err(conflict!("the cluster is not in recovery mode"));
+        }
+        let silent = self.hosts_with(&HostKey::NeedsResync).count();
+        if let Some(host) = self.hosts_with(&HostKey::NeedsResync).next().filter(|_| !force) {
+            return Err(conflict!(
+                "cannot accept the restore: {silent} host(s) have not reported, such as {}, and may \
+                 have newer disks; wait for them, or use --force",
+                host.meta.name
+            ));
+        }
+        self.recovery_mode = None;
+        for id in self.resources.hosts.ids() {
+            self.touch_host(id);
+        }
+        let message = format!("restore accepted; {silent} host(s) have not reported");
+        self.emit(EventKind::ClusterRestoreAccepted, None, message);
+        Ok(Outcome::Done)
+    }
+}

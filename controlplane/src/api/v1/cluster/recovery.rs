@@ -1,0 +1,52 @@
+//! Handlers for `/cluster/recovery`.
+
+use novacron_api::cluster::recovery::{AcceptRestore, ClusterRecoveryView, RecoveryModeView};
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::ClusterCommand;
+use novacron_protocol::identity::access::{AccessKind, Verb};
+
+use crate::api::http::{ApiResponse, ApiResult, Json};
+use crate::api::request::RequestContext;
+
+/// Show whether the cluster is in recovery mode, and how its hosts differ from the restored backup.
+#[utoipa::path(get, path = "/api/v1/cluster/recovery",
+    responses((status = 200, description = "The state of recovery", body = ClusterRecoveryView)))]
+pub(super) async fn show_recovery(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    Ok(ApiResponse::ok(&view(&ctx, &read.state)).read_from(&read))
+}
+
+/// End the recovery mode that follows a restore.
+///
+/// Hosts then receive their desired state, HA VMs start, and the leader's schedules resume.
+#[utoipa::path(post, path = "/api/v1/cluster/recovery/accept",
+    request_body = AcceptRestore,
+    responses((status = 200, description = "The state of recovery", body = ClusterRecoveryView)))]
+pub(super) async fn accept_restore(
+    ctx: RequestContext,
+    Json(request): Json<AcceptRestore>,
+) -> ApiResult {
+    let state = ctx.change(ClusterCommand::AcceptRestore { force: request.force }).await?.state;
+    Ok(ApiResponse::ok(&view(&ctx, &state)).after(&state))
+}
+
+fn view(ctx: &RequestContext, state: &State) -> ClusterRecoveryView {
+    let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, None);
+    let mode = state.recovery_mode().map(|mode| {
+        let (sees_hosts, sees_vms) = (may_read(AccessKind::Hosts), may_read(AccessKind::Vms));
+        let hosts = |is_silent: bool| {
+            let selected =
+                state.hosts().filter(|it| sees_hosts && it.status.needs_resync == is_silent);
+            selected.map(|host| host.meta.name.clone()).collect()
+        };
+        let differences = Vec::from_iter(mode.differences.iter().filter(|_| sees_vms).cloned());
+        RecoveryModeView {
+            state_at: mode.state_at.into(),
+            reported_hosts: hosts(false),
+            silent_hosts: hosts(true),
+            omitted: mode.omitted + (mode.differences.len() - differences.len()) as u32,
+            differences,
+        }
+    });
+    ClusterRecoveryView { mode }
+}

@@ -1,0 +1,57 @@
+// Recovery of the cluster from a control-plane backup.
+
+import { useState } from "react";
+import { api, type Schema, unwrap, useApi } from "~/api";
+import { Button, Card, CheckboxField, FormDialog, Loaded } from "~/ui";
+
+function RecoveryMode({ mode }: { mode: Schema<"RecoveryModeView"> }) {
+  const [force, setForce] = useState<boolean>();
+  return (
+    <Card
+      title="Recovery mode"
+      description={`The cluster was restored to its state of ${mode.state_at}. HA VMs stay off, and no VM can be changed.`}
+      actions={
+        <Button needs={["write", "members"]} onClick={() => setForce(false)}>
+          Accept
+        </Button>
+      }
+    >
+      <p>Hosts that have reported: {mode.reported_hosts.join(", ") || "none"}</p>
+      <p>Hosts that have not: {mode.silent_hosts.join(", ") || "none"}</p>
+      <ul aria-label="Differences">
+        {[...new Set(mode.differences)].map((difference) => (
+          <li key={difference}>{difference}</li>
+        ))}
+        {mode.omitted > 0 && <li>{mode.omitted} differences are not shown</li>}
+      </ul>
+      {force !== undefined && (
+        <FormDialog
+          title="Accept the restore"
+          submitLabel="Accept"
+          danger
+          onSubmit={() => unwrap(api.POST("/api/v1/cluster/recovery/accept", { body: { force } }))}
+          onClose={() => setForce(undefined)}
+        >
+          <p>First remove the hosts, users and tokens that you had removed after the backup.</p>
+          {mode.silent_hosts.length > 0 && (
+            <CheckboxField
+              label="Go on without the other hosts, although they may have newer disks"
+              value={force}
+              onChange={setForce}
+            />
+          )}
+        </FormDialog>
+      )}
+    </Card>
+  );
+}
+
+/** Shows what a restore has left for an admin to decide. */
+export function Recovery() {
+  const query = useApi("/api/v1/cluster/recovery");
+  return (
+    <Loaded query={query}>
+      {({ mode }) => (mode ? <RecoveryMode mode={mode} /> : <p>The cluster is not in recovery mode.</p>)}
+    </Loaded>
+  );
+}

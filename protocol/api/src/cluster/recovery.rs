@@ -1,0 +1,34 @@
+//! Recovery of the cluster from a control-plane backup.
+
+use novacron_protocol::{Name, UtcTime};
+use serde::{Deserialize, Serialize};
+
+/// Response to `GET /cluster/recovery`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ClusterRecoveryView {
+    /// `null` unless the cluster was restored and no admin has accepted that yet.
+    pub mode: Option<RecoveryModeView>,
+}
+
+/// How the hosts differ from the backup that was restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RecoveryModeView {
+    /// The time of the last change that the backup has.
+    pub state_at: UtcTime,
+    /// The hosts that have reported their VMs. They include any that were removed after the backup.
+    pub reported_hosts: Vec<Name>,
+    pub silent_hosts: Vec<Name>,
+    /// One sentence for each. Empty unless the caller may read the VMs of all projects.
+    pub differences: Vec<String>,
+    /// Number of differences that are not listed.
+    pub omitted: u32,
+}
+
+/// Request body of `POST /cluster/recovery/accept`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct AcceptRestore {
+    /// Whether to go on without the silent hosts. A VM that has failed over to one of them then
+    /// starts from its older disks.
+    pub force: bool,
+}
