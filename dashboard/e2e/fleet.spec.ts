@@ -87,6 +87,8 @@ test("the cluster page shows the leader, health checks and links", async ({
   await expect(page.getByText("Tolerates 1 failure")).toBeVisible();
   await page.getByRole("link", { name: "Health checks" }).click();
   await expect(page.getByRole("region", { name: "Passed" })).toContainText("hosts");
+  await page.getByRole("link", { name: "Recovery", exact: true }).click();
+  await expect(page.getByText("the cluster does not back itself up")).toBeVisible();
   await page.getByRole("link", { name: "Drills" }).click();
   await expect(page.getByRole("heading", { name: "Failure drills" })).toBeVisible();
   await page.getByRole("link", { name: "Links" }).click();

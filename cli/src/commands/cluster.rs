@@ -11,6 +11,7 @@ mod recovery;
 pub(crate) mod support_bundle;
 pub(crate) mod upgrade;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -61,6 +62,16 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Create the key that opens every repository, and start daily control-plane backups
+    ///
+    /// The cluster gets only the public half. Keep the file outside the cluster.
+    RecoveryKey {
+        /// Path of the key file to create
+        file: PathBuf,
+        /// Replace the cluster's recovery key; older control-plane backups still need the old one
+        #[arg(long)]
+        replace: bool,
+    },
     /// Show how the hosts differ from the backup that was restored
     Differences,
     /// Accept those differences, and end the recovery mode that follows a restore
@@ -105,6 +116,9 @@ pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> CliResult
             let images =
                 if without_images { ImageInclusion::LeftOut } else { ImageInclusion::Included };
             backup::take(invocation, &args, images)
+        }
+        ClusterCommand::RecoveryKey { file, replace } => {
+            recovery::create_key(invocation, &file, replace)
         }
         ClusterCommand::Differences => recovery::differences(invocation),
         ClusterCommand::Accept { force } => recovery::accept(invocation, force),

@@ -1,6 +1,6 @@
 //! Backup encryption keys, read from a file, the environment or the terminal.
 
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use age::secrecy::{ExposeSecret as _, SecretString};
@@ -141,6 +141,38 @@ impl BackupKey {
             return Err(KeyError::WeakFile);
         }
         Ok(Self::scrypt(content, WORK_FILE))
+    }
+
+    /// Returns the content of a new age identity file, and its public key.
+    #[expect(deprecated, reason = "the `age` programs of most distributions know only X25519")]
+    pub fn generate() -> (String, String) {
+        let identity = age::x25519::Identity::generate();
+        let public = identity.to_public().to_string();
+        (format!("# public key: {public}\n{}\n", identity.to_string().expose_secret()), public)
+    }
+
+    /// Whether `text` is exactly one age public key.
+    pub fn is_public(text: &str) -> bool {
+        // Bech32 allows capitals, but a key file with those counts as a passphrase.
+        text.starts_with("age1") && parse_recipient(text).is_ok()
+    }
+
+    /// Encrypts a short secret as a plain age file.
+    ///
+    /// # Errors
+    /// If the key's recipients cannot be combined.
+    pub fn wrap(&self, secret: &str) -> io::Result<Vec<u8>> {
+        let recipients = self.recipients.iter().map(|it| it.as_ref() as &dyn age::Recipient);
+        let encryptor = age::Encryptor::with_recipients(recipients).map_err(io::Error::other)?;
+        let mut writer = encryptor.wrap_output(Vec::new())?;
+        writer.write_all(secret.as_bytes())?;
+        writer.finish()
+    }
+
+    /// Reverses [`Self::wrap`]. `None` if `wrapped` is damaged or is for another key.
+    pub fn open_wrapped(&self, wrapped: &[u8]) -> Option<String> {
+        let identities = self.identities.iter().map(|it| it.as_ref() as &dyn age::Identity);
+        io::read_to_string(age::Decryptor::new(wrapped).ok()?.decrypt(identities).ok()?).ok()
     }
 
     /// Creates a symmetric key that encrypts with an scrypt cost of `2^work`.

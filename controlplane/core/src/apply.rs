@@ -173,6 +173,7 @@ impl Transaction<'_> {
             C::Recover { survivor, last } => self.recover(*survivor, *last),
             C::Disarm { reason } => self.disarm(reason),
             C::Arm => self.arm(),
+            C::SetRecoveryKey { public_key } => Ok(self.set_recovery_key(public_key)),
             C::AcceptRestore { force } => self.accept_restore(*force),
             C::CorrectTime { to } => Ok(self.correct_time(*to)),
             C::Upgrade { to } => self.finalize_upgrade(*to),

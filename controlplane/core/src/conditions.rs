@@ -144,6 +144,10 @@ conditions! {
             "run `novacron schedule show NAME`";
     }
     Repositories {
+        "recovery-key-missing": Warning, None, checks::recovery_key_missing,
+            "run `novacron cluster recovery-key FILE`, and keep that file outside the cluster";
+        "cluster-not-backed-up": Warning, None, checks::cluster_not_backed_up,
+            "create a repository without `--host` and `--allow-project`";
         "repository-task-failed": Warning, GENERAL, each!(repository_task_failed),
             "run `novacron repository show NAME`";
     }

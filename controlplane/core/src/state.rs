@@ -100,6 +100,8 @@ pub struct State {
     pub(crate) last_restore: Option<RestoreInfo>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) recovery_mode: Option<RecoveryMode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) recovery_key: Option<Arc<str>>,
     pub(crate) disarmed: Option<Disarmed>,
     pub(crate) pki: PkiState,
     pub(crate) access_token_keys: AccessTokenKeys,

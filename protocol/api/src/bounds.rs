@@ -5,6 +5,7 @@ use novacron_protocol::{ByteCount, limits};
 
 use crate::backup::RestoreDestination;
 use crate::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs};
+use crate::cluster::recovery::SetRecoveryKey;
 use crate::drain::DrainHost;
 use crate::federation::peer::CreatePeerToken;
 use crate::ha::DisarmHa;
@@ -36,6 +37,7 @@ novacron_protocol::bounds! {
     RestoreDestination { disks in InPlace: between(0, limits::DISKS_MAX + 1) };
     VolumeSpec { size: between(ByteCount::mib(1), limits::DISK_MAX) };
     ResizeVolume { size: between(1, limits::DISK_MAX) };
+    SetRecoveryKey {} parsed { public_key: ANY.format("age-recipient") };
     PullImage {} parsed { source: ANY.format("image-source"), checksum: ANY.format("checksum") };
     CloneVm {} parsed {
         network_config: between(0, limits::CLOUD_INIT_BYTES_MAX).pattern(novacron_protocol::bounds::syntax::NO_NUL),

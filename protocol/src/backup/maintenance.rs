@@ -8,10 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::BackupMetadata;
 use super::repository::RepositoryAccess;
-use crate::{ByteCount, ObjectId, Timestamp};
+use crate::{ByteCount, Digest, ObjectId, Timestamp};
 
 /// Group of control-plane backups in a repository, name of their only disk, and start of their ids.
 pub const CONTROL_PLANE: &str = "control-plane";
+
+/// Folder of a repository that holds its key, encrypted to each recovery key.
+pub const WRAPPED_KEYS: &str = "keys/";
 
 /// Splits the id of a control-plane backup, `control-plane-CLUSTER-MILLISECONDS`, into the end of
 /// the cluster's id and the time.
@@ -29,6 +32,11 @@ pub enum MaintenanceStep {
     WriteProbe(ObjectId),
     /// Checks that the value is visible, and that the store is writable. Needs no key.
     ReadProbe(ObjectId),
+    /// Stores the repository's key in [`WRAPPED_KEYS`], as an age file for the hashed public key.
+    SaveKey {
+        recipient: Digest,
+        wrapped: Vec<u8>,
+    },
     List,
     /// Reads the metadata of VM backups.
     Describe(Vec<String>),

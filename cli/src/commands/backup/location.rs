@@ -3,8 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use novacron_archive::BackupKey;
+use novacron_protocol::backup::maintenance::WRAPPED_KEYS;
 use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySecrets};
 use novacron_repository::store::{DirectoryStore, ObjectStore, S3Config, S3Store};
+use novacron_repository::{Repository, RepositoryKey};
 
 use crate::error::{CliError, CliResult};
 
@@ -30,6 +33,27 @@ impl LocationArgs {
         }
         let ca = self.s3_ca_file.as_deref().map(read_text).transpose()?;
         Ok((RepositoryLocation::S3 { url, region, ca, lock_days: 0, site: None }, credentials()?))
+    }
+
+    /// Reads the repository's key from `file`. If that holds the recovery key, decrypts the copy in
+    /// the repository.
+    pub(super) fn key(&self, file: &Path) -> CliResult<RepositoryKey> {
+        let failure =
+            |cause: String| CliError::new(format!("cannot use {}: {cause}", file.display()));
+        let text = read_text(file)?;
+        if !text.contains("AGE-SECRET-KEY-") {
+            return text.parse::<RepositoryKey>().map_err(|error| failure(error.to_string()));
+        }
+        let recovery = BackupKey::from_file_content(&text).map_err(|it| failure(it.to_string()))?;
+        let store = self.store()?;
+        for object in store.list(WRAPPED_KEYS).map_err(|error| failure(error.to_string()))? {
+            let wrapped = store.get(&object.key).map_err(|error| failure(error.to_string()))?;
+            let key = recovery.open_wrapped(&wrapped).and_then(|key| key.parse().ok());
+            if let Some(key) = key.filter(|key| Repository::open(Arc::clone(&store), key).is_ok()) {
+                return Ok(key);
+            }
+        }
+        Err(failure(format!("this recovery key opens no repository at {}", self.location)))
     }
 
     /// Returns the store for direct access from this machine.

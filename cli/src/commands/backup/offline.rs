@@ -11,11 +11,11 @@ use std::time::Duration;
 use novacron_atomic_file::{Fsync, rename_durably, replace};
 use novacron_protocol::backup::catalog::BackupMetadata;
 use novacron_protocol::{ByteCount, Name, Timestamp, UtcTime};
-use novacron_repository::{Manifest, Repository, RepositoryKey};
+use novacron_repository::{Manifest, Repository};
 use serde_json::json;
 
 use super::files::require_new;
-use super::location::{LocationArgs, read_text};
+use super::location::LocationArgs;
 use crate::error::{CliError, CliResult};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
@@ -54,14 +54,14 @@ pub(crate) enum OfflineCommand {
 pub(crate) struct RepositoryArgs {
     #[command(flatten)]
     location: LocationArgs,
-    /// Read the repository's key from this file, written by `novacron repository key`
+    /// Read the recovery key, or the repository's own key, from this file
     #[arg(long, value_name = "FILE")]
     key_file: PathBuf,
 }
 
 impl RepositoryArgs {
     fn open(&self) -> CliResult<Repository> {
-        let key: RepositoryKey = read_text(&self.key_file)?.parse().map_err(failure)?;
+        let key = self.location.key(&self.key_file)?;
         Repository::open(self.location.store()?, &key)
             .map_err(|error| failure(error).context("cannot open the repository"))
     }

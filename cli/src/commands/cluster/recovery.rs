@@ -1,10 +1,40 @@
 //! The commands of `novacron cluster` that concern its recovery from a backup.
 
-use novacron_api::cluster::recovery::{AcceptRestore, ClusterRecoveryView, RecoveryModeView};
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use novacron_api::cluster::recovery::{
+    AcceptRestore, ClusterRecoveryView, RecoveryModeView, SetRecoveryKey,
+};
+use novacron_archive::BackupKey;
 use novacron_protocol::Name;
 
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
+
+pub(super) fn create_key(invocation: &Invocation, path: &Path, replace: bool) -> CliResult {
+    let (client, file) = (invocation.client()?, path.display());
+    if client.get::<ClusterRecoveryView>("/cluster/recovery")?.view.has_key && !replace {
+        return Err(CliError::new("the cluster already has a recovery key").hint("use --replace"));
+    }
+    // The secret is durable before anything is encrypted to it.
+    let (identity, public_key) = BackupKey::generate();
+    write_new(path, &identity)
+        .map_err(|error| CliError::new(format!("cannot create {file}: {error}")))?;
+    let recovery = client
+        .put::<ClusterRecoveryView>("/cluster/recovery/key", &SetRecoveryKey { public_key })?;
+    let text = format!("{file} is the recovery key; keep it outside the cluster\n");
+    invocation.output.print(&recovery.value, text)
+}
+
+fn write_new(path: &Path, secret: &str) -> io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(secret.as_bytes())?;
+    file.sync_all()?;
+    novacron_atomic_file::sync_parent(path)
+}
 
 pub(super) fn differences(invocation: &Invocation) -> CliResult {
     let recovery = invocation.client()?.get::<ClusterRecoveryView>("/cluster/recovery")?;

@@ -51,6 +51,8 @@ pub enum ClusterCommand {
     CorrectTime { to: Timestamp },
     /// Ends recovery mode. With `force`, also if some hosts have not reported.
     AcceptRestore { force: bool },
+    /// Sets the age public key that opens every repository and control-plane backup.
+    SetRecoveryKey { public_key: String },
 }
 
 impl ClusterCommand {
@@ -66,6 +68,7 @@ impl ClusterCommand {
             | Self::Recover { .. }
             | Self::Disarm { .. }
             | Self::Arm
+            | Self::SetRecoveryKey { .. }
             | Self::AcceptRestore { .. }
             | Self::CorrectTime { .. }
             | Self::Upgrade { .. } => Version::FIRST,

@@ -194,6 +194,22 @@ pub(super) fn recovery_mode(Survey { state, .. }: &Survey<'_>) -> Vec<Condition>
     of_cluster(state, state.recovery_mode().map(|_| message.to_owned()))
 }
 
+pub(super) fn recovery_key_missing(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
+    let is_needed =
+        state.recovery_key().is_none() && state.repositories().any(|it| it.status.ready);
+    let message = "the cluster has no recovery key, so it does not back itself up";
+    of_cluster(state, is_needed.then(|| message.to_owned()))
+}
+
+pub(super) fn cluster_not_backed_up(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
+    let lacks_place =
+        state.recovery_key().is_some() && !state.repositories().any(|it| state.backs_up_to(it));
+    of_cluster(
+        state,
+        lacks_place.then(|| "no repository takes the cluster's own backups".to_owned()),
+    )
+}
+
 fn of_cluster(state: &State, message: Option<String>) -> Vec<Condition> {
     let condition = state.cluster().zip(message).map(|(cluster, message)| Condition {
         object: None,

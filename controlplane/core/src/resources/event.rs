@@ -82,6 +82,9 @@ pub enum EventKind {
     /// The cluster was restored from a backup.
     #[strum(to_string = "cluster.restored")]
     ClusterRestored,
+    /// An admin set the key that opens every repository.
+    #[strum(to_string = "cluster.recovery-key-set")]
+    ClusterRecoveryKeySet,
     /// An admin ended the recovery mode that follows a restore.
     #[strum(to_string = "cluster.restore-accepted")]
     ClusterRestoreAccepted,

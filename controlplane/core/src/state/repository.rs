@@ -63,6 +63,24 @@ impl State {
         ids.into_iter().filter_map(|id| self.repository(id))
     }
 
+    /// The public half of the age key that opens every repository and control-plane backup.
+    pub fn recovery_key(&self) -> Option<&str> {
+        self.recovery_key.as_deref()
+    }
+
+    /// The age public keys to which the control-plane backups in `repository` are encrypted.
+    pub fn control_plane_keys<'a>(&'a self, repository: &'a Repository) -> Vec<&'a str> {
+        let own = repository.spec.settings.control_plane_key.as_deref();
+        own.into_iter().chain(self.recovery_key()).collect()
+    }
+
+    /// Whether the cluster backs itself up to `repository` every day.
+    pub(crate) fn backs_up_to(&self, repository: &Repository) -> bool {
+        // The members may not reach a repository with a host, and one with projects is theirs.
+        let settings = &repository.spec.settings;
+        self.recovery_key.is_some() && settings.host.is_none() && settings.projects.is_empty()
+    }
+
     /// Whether backups may have been encrypted with the repository's key.
     pub fn may_hold_backups(&self, repository: &Repository) -> bool {
         let mut backups = self.backups_in(repository.meta.id);
@@ -85,7 +103,15 @@ impl State {
             (now >= last + Millis(u64::from(days) * DAY_MS) || last > now + Millis(DAY_MS))
                 .then_some(task)
         };
-        due(MaintenanceTask::Verify, spec.settings.verify_interval_days()?, meta.created_at)
+        // A check stores the repository's key for the recovery key.
+        let was_checked = status.queued_at.contains_key(&MaintenanceTask::Check.to_string());
+        if self.recovery_key.is_some() && !was_checked {
+            return Some(MaintenanceTask::Check);
+        }
+        let backup = due(MaintenanceTask::BackUpControlPlane { images: false }, 1, Timestamp::ZERO);
+        (backup.filter(|_| self.backs_up_to(repository))).or_else(|| {
+            due(MaintenanceTask::Verify, spec.settings.verify_interval_days()?, meta.created_at)
+        })
     }
 
     /// Returns a repository's running maintenance task, then the waiting ones.

@@ -33,8 +33,11 @@ pub(super) fn group() -> RouteGroup {
         .with(
             routes![recovery::accept_restore].map(|it| it.needs(Verb::Write, AccessKind::Members)),
         )
-        // A backup contains the CA key.
-        .with(routes![backup::backup].map(|it| it.needs(Verb::Reveal, AccessKind::Keys)))
+        // A backup contains the CA key, and the recovery key opens backups.
+        .with(
+            routes![backup::backup, recovery::set_recovery_key]
+                .map(|it| it.needs(Verb::Reveal, AccessKind::Keys)),
+        )
 }
 
 /// Show the cluster as this member sees it.

@@ -11,8 +11,8 @@ use std::path::Path;
 use bytes::Bytes;
 use novacron_archive::{BackupKey, BackupWriter, ImageInclusion};
 use novacron_controlplane_core::command::{ClusterCommand, TaskSummary};
-use novacron_protocol::ByteCount;
-use novacron_protocol::backup::maintenance::CONTROL_PLANE;
+use novacron_protocol::backup::maintenance::{CONTROL_PLANE, MaintenanceStep};
+use novacron_protocol::{ByteCount, Digest};
 use novacron_repository::access::{OpenError, open};
 use novacron_repository::{BackupRequest, FileSource, Progress};
 use tokio::sync::mpsc;
@@ -24,10 +24,25 @@ use crate::threads::run_blocking;
 const RESERVE: ByteCount = ByteCount::mib(256);
 
 impl RepositoryWorker<'_> {
+    /// Stores the repository's key in the repository, encrypted to the recovery key if there is one.
+    pub(super) async fn save_key(&self) -> Result<()> {
+        let public_key = self.context.state().recovery_key().map(str::to_owned);
+        let Some((public_key, key)) = public_key.zip(self.access.secrets.key.as_ref()) else {
+            return Ok(());
+        };
+        let wrapped = BackupKey::from_file_content(&public_key)?.wrap(key)?;
+        let recipient = Digest::of(public_key.as_bytes());
+        self.run(MaintenanceStep::SaveKey { recipient, wrapped }).await.map(drop)
+    }
+
     pub(super) async fn back_up_control_plane(&self, images: bool) -> Result<TaskSummary> {
         let (context, access) = (self.context, self.access.clone());
-        let key = self.repository.spec.settings.control_plane_key.clone();
-        let key = key.ok_or_else(|| MaintenanceError::Missing("the control-plane key".into()))?;
+        let key = context.state().control_plane_keys(&self.repository).join("\n");
+        if key.is_empty() {
+            return Err(MaintenanceError::Missing("the control-plane key".into()));
+        }
+        // Writing the key again renews its Object Lock.
+        self.save_key().await?;
         let repository = run_blocking(move || open(&access, None)).await?;
         // The event comes first, so that the backup contains it.
         context.propose(ClusterCommand::RecordBackup).await?;

@@ -52,6 +52,7 @@ impl RepositoryWorker<'_> {
         };
         let value = ObjectId::from_uuid(Uuid::new_v4());
         self.run(MaintenanceStep::WriteProbe(value)).await?;
+        self.save_key().await?;
         let problems = self.probe_machines(value).await;
         if !problems.is_empty() {
             let (count, problems) = (problems.len(), problems.join("; "));

@@ -2,7 +2,7 @@
 
 import { useState } from "react";
 import { api, type Schema, unwrap, useApi } from "~/api";
-import { Button, Card, CheckboxField, FormDialog, Loaded } from "~/ui";
+import { Button, Card, CheckboxField, FormDialog, Loaded, TextField } from "~/ui";
 
 function RecoveryMode({ mode }: { mode: Schema<"RecoveryModeView"> }) {
   const [force, setForce] = useState<boolean>();
@@ -46,12 +46,47 @@ function RecoveryMode({ mode }: { mode: Schema<"RecoveryModeView"> }) {
   );
 }
 
-/** Shows what a restore has left for an admin to decide. */
+function RecoveryKey({ isSet }: { isSet: boolean }) {
+  const [key, setKey] = useState<string>();
+  return (
+    <Card
+      title="Recovery key"
+      description="Opens every repository, and the backups that the cluster makes of itself each day."
+      actions={
+        <Button needs={["reveal", "keys"]} onClick={() => setKey("")}>
+          {isSet ? "Replace key" : "Set key"}
+        </Button>
+      }
+    >
+      <p>{isSet ? "A recovery key is set." : "Without a key, the cluster does not back itself up."}</p>
+      {key !== undefined && (
+        <FormDialog
+          title="Set the recovery key"
+          submitLabel="Save"
+          onSubmit={() => unwrap(api.PUT("/api/v1/cluster/recovery/key", { body: { public_key: key.trim() } }))}
+          onClose={() => setKey(undefined)}
+        >
+          <p>
+            Run <code>age-keygen -o recovery.key</code>, and keep that file outside the cluster.
+          </p>
+          <TextField label="Public key" name="/public_key" placeholder="age1..." required value={key} onChange={setKey} />
+        </FormDialog>
+      )}
+    </Card>
+  );
+}
+
+/** Shows the recovery key, and what a restore has left for an admin to decide. */
 export function Recovery() {
   const query = useApi("/api/v1/cluster/recovery");
   return (
     <Loaded query={query}>
-      {({ mode }) => (mode ? <RecoveryMode mode={mode} /> : <p>The cluster is not in recovery mode.</p>)}
+      {({ mode, has_key }) => (
+        <>
+          {mode && <RecoveryMode mode={mode} />}
+          <RecoveryKey isSet={has_key} />
+        </>
+      )}
     </Loaded>
   );
 }

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 /// Response to `GET /cluster/recovery`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterRecoveryView {
+    /// Whether the cluster has a recovery key. The public half is not shown, because with it a host
+    /// could forge a control-plane backup.
+    pub has_key: bool,
     /// `null` unless the cluster was restored and no admin has accepted that yet.
     pub mode: Option<RecoveryModeView>,
 }
@@ -31,4 +34,13 @@ pub struct AcceptRestore {
     /// Whether to go on without the silent hosts. A VM that has failed over to one of them then
     /// starts from its older disks.
     pub force: bool,
+}
+
+/// Request body of `PUT /cluster/recovery/key`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetRecoveryKey {
+    /// An age public key. Its secret half never enters the cluster.
+    #[schema(example = "age1yvk32z5pn2z5jn5jq6leycfs50l3rdxjfaeaxrmmlctamzfgt9fqjj7683")]
+    pub public_key: String,
 }

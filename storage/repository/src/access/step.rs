@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::backup::catalog::BackupMetadata;
-use novacron_protocol::backup::maintenance::{MaintenanceStep, StepOutput};
+use novacron_protocol::backup::maintenance::{MaintenanceStep, StepOutput, WRAPPED_KEYS};
 use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
 use novacron_protocol::{ByteCount, ObjectId};
 
@@ -71,6 +71,13 @@ fn run(
             store.retain(READ_PROBE)?;
         }
         MaintenanceStep::ReadProbe(value) => read_probe(&*store()?, &access.location, value)?,
+        MaintenanceStep::SaveKey { recipient, wrapped } => {
+            // Opening proves that this is the repository's key, and that its directory is mounted.
+            repository()?;
+            let (store, key) = (store()?, format!("{WRAPPED_KEYS}{recipient}"));
+            store.put(&key, &wrapped)?;
+            store.retain(&key)?;
+        }
         MaintenanceStep::List => {
             let repository = repository()?;
             output.backups = repository.list()?.into_iter().collect();

@@ -8,7 +8,7 @@ use novacron_protocol::backup::maintenance::{CONTROL_PLANE, parse_control_plane_
 use novacron_repository::{Progress, Repository};
 use serde_json::json;
 
-use crate::commands::backup::location::{LocationArgs, read_text};
+use crate::commands::backup::location::LocationArgs;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 
@@ -18,7 +18,7 @@ pub(crate) struct FetchArgs {
     location: LocationArgs,
     /// Path of the backup file to create, for `novacron-controlplane restore`
     file: PathBuf,
-    /// Read the repository's key from this file
+    /// Read the recovery key, or the repository's own key, from this file
     #[arg(long, value_name = "FILE")]
     key_file: PathBuf,
     /// Fetch the backup with this ID instead of the newest
@@ -30,7 +30,7 @@ pub(super) fn fetch(invocation: &Invocation, args: &FetchArgs) -> CliResult {
     if args.file.exists() {
         return Err(failure(format!("{} already exists", args.file.display())));
     }
-    let key = read_text(&args.key_file)?.parse().map_err(failure)?;
+    let key = args.location.key(&args.key_file)?;
     let repository = Repository::open(args.location.store()?, &key).map_err(failure)?;
     let ids = repository.list().map_err(failure)?;
     let found = (ids.iter())

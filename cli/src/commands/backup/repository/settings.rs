@@ -6,6 +6,7 @@ use novacron_api::repository::RepositoryView;
 use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
+use novacron_repository::RepositoryKey;
 use serde_json::json;
 
 use crate::commands::backup::location::{LocationArgs, credentials, read_text};
@@ -95,7 +96,11 @@ impl SettingsArgs {
             return Err(CliError::new("--lock-days and --site apply only to S3 repositories"));
         }
         if let Some(path) = &self.key_file {
-            spec.secrets.get_or_insert_default().key = Some(read_text(path)?);
+            // Parsing keeps a recovery key from being sent to the cluster.
+            let key = read_text(path)?
+                .parse::<RepositoryKey>()
+                .map_err(|it| CliError::new(it.to_string()))?;
+            spec.secrets.get_or_insert_default().key = Some(key.to_hex());
         }
         if !self.allow.is_empty() {
             spec.projects = self.allow;
@@ -114,9 +119,12 @@ impl SettingsArgs {
     }
 }
 
-pub(super) fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
+pub(super) fn create(invocation: &Invocation, mut args: CreateArgs) -> CliResult {
     let (client, name) = (invocation.client()?, args.name);
-    let (location, secrets) = args.location.resolve()?;
+    let (location, mut secrets) = args.location.resolve()?;
+    if let Some(file) = args.settings.key_file.take() {
+        secrets.key = Some(args.location.key(&file)?.to_hex());
+    }
     let spec = RepositorySettings { secrets: Some(secrets), ..RepositorySettings::new(location) };
     let body = json!({ "name": name, "spec": args.settings.apply(spec)? });
     // The operation of the first check has the repository's id.

@@ -103,7 +103,6 @@ impl Transaction<'_> {
         operation: OperationId,
     ) -> ApplyResult {
         let repository = self.resources.repositories.require(id)?;
-        let settings = &repository.spec.settings;
         let kind = match &task {
             MaintenanceTask::Check => OperationKind::CheckRepository,
             MaintenanceTask::Scan => OperationKind::ScanRepository,
@@ -114,11 +113,12 @@ impl Transaction<'_> {
                 Some(_) => return Err(conflict!("cannot sync {repository} to itself")),
                 None => return Err(Rejection::not_found(format!("repository {to}"))),
             },
-            MaintenanceTask::BackUpControlPlane { .. } if settings.control_plane_key.is_none() => {
+            MaintenanceTask::BackUpControlPlane { .. }
+                if self.control_plane_keys(repository).is_empty() =>
+            {
                 return Err(conflict!(
-                    "{repository} has no key for control-plane backups; set one with `novacron \
-                     repository edit {} --control-plane-key`",
-                    repository.meta.name
+                    "{repository} has no key for control-plane backups; create one with `novacron \
+                     cluster recovery-key FILE`"
                 ));
             }
             MaintenanceTask::BackUpControlPlane { .. } => OperationKind::BackUpControlPlane,
@@ -135,6 +135,20 @@ impl Transaction<'_> {
         });
         self.emit(EventKind::MaintenanceRequested, ResourceId::Repository(id), message);
         Ok(Outcome::Operation(operation))
+    }
+
+    pub(crate) fn set_recovery_key(&mut self, public_key: &str) -> Outcome {
+        self.recovery_key = Some(public_key.into());
+        // These tasks become due, and write what the new key can open.
+        let stale = [MaintenanceTask::Check, MaintenanceTask::BackUpControlPlane { images: false }]
+            .map(|task| task.to_string());
+        for id in self.resources.repositories.ids() {
+            self.modify::<RepositorySpec, _>(id, |_, it| {
+                it.queued_at.retain(|task, _| !stale.contains(task))
+            });
+        }
+        self.emit(EventKind::ClusterRecoveryKeySet, None, "the recovery key was set");
+        Outcome::Done
     }
 
     /// Makes the leader look for the packs that a reader has marked as damaged.

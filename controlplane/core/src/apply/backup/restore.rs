@@ -45,8 +45,12 @@ impl State {
     /// # Errors
     /// If the backup has no data, or the VM needs a kernel image that is missing.
     pub fn restored_spec(&self, backup: &Backup) -> Result<(VmSpec, Vec<String>), Rejection> {
-        let has_image =
-            |id| self.image(id).is_some_and(|it| it.meta.project == backup.meta.project);
+        // After a control-plane restore, no member may have the data of a listed image.
+        let has_image = |id| {
+            self.image(id).is_some_and(|it| {
+                it.meta.project == backup.meta.project && !it.status.holders.is_empty()
+            })
+        };
         let has_pool = |pool: &Name| {
             self.pool(pool).is_some_and(|it| it.spec.settings.allows(&backup.meta.project))
         };

@@ -152,6 +152,8 @@ samples!(commands: Command {
         Command::Cluster(ClusterCommand::CorrectTime { to: Timestamp(5) }),
     "accept-restore": Command::Cluster(ClusterCommand::AcceptRestore { .. }) =>
         Command::Cluster(ClusterCommand::AcceptRestore { force: true }),
+    "set-recovery-key": Command::Cluster(ClusterCommand::SetRecoveryKey { .. }) =>
+        Command::Cluster(ClusterCommand::SetRecoveryKey { public_key: "age1".to_owned() }),
     "arm": Command::Cluster(ClusterCommand::Arm) => Command::Cluster(ClusterCommand::Arm),
     "adopt-override": Command::Vm(VmCommand::AdoptOverride { .. }) => Command::Vm(VmCommand::AdoptOverride {
         host: host(1),

@@ -170,6 +170,7 @@ samples!(event_kinds: EventKind {
     "cluster.ca-rotating": EventKind::ClusterCaRotating => EventKind::ClusterCaRotating,
     "cluster.ca-rotated": EventKind::ClusterCaRotated => EventKind::ClusterCaRotated,
     "cluster.restored": EventKind::ClusterRestored => EventKind::ClusterRestored,
+    "cluster.recovery-key-set": EventKind::ClusterRecoveryKeySet => EventKind::ClusterRecoveryKeySet,
     "cluster.restore-accepted": EventKind::ClusterRestoreAccepted => EventKind::ClusterRestoreAccepted,
     "cluster.time-corrected": EventKind::ClusterTimeCorrected => EventKind::ClusterTimeCorrected,
     "host.resynced": EventKind::HostResynced => EventKind::HostResynced,

@@ -204,12 +204,7 @@ fn validate(settings: &RepositorySettings, secrets: &RepositorySecrets) -> Resul
                 .map_err(|error| ApiError::invalid("/spec/location", error.to_string()))?;
         }
     }
-    let is_public = |key: &str| {
-        key.starts_with("age1")
-            && !key.contains(char::is_control)
-            && key.len() <= TEXT_LEN_MAX
-            && BackupKey::from_file_content(key).is_ok()
-    };
+    let is_public = |key: &str| key.len() <= TEXT_LEN_MAX && BackupKey::is_public(key);
     let is_valid = settings.control_plane_key.as_deref().is_none_or(is_public);
     require(is_valid, "control_plane_key", "must be an age public key, which starts with `age1`")
 }

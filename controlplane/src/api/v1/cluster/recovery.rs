@@ -1,11 +1,15 @@
 //! Handlers for `/cluster/recovery`.
 
-use novacron_api::cluster::recovery::{AcceptRestore, ClusterRecoveryView, RecoveryModeView};
+use novacron_api::cluster::recovery::{
+    AcceptRestore, ClusterRecoveryView, RecoveryModeView, SetRecoveryKey,
+};
+use novacron_archive::BackupKey;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::limits::TEXT_LEN_MAX;
 
-use crate::api::http::{ApiResponse, ApiResult, Json};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 
 /// Show whether the cluster is in recovery mode, and how its hosts differ from the restored backup.
@@ -30,6 +34,28 @@ pub(super) async fn accept_restore(
     Ok(ApiResponse::ok(&view(&ctx, &state)).after(&state))
 }
 
+/// Set the recovery key, which opens every repository and control-plane backup.
+///
+/// Also needs the permission to write repositories. An earlier key still opens what it did before.
+#[utoipa::path(put, path = "/api/v1/cluster/recovery/key",
+    request_body = SetRecoveryKey,
+    responses((status = 200, description = "The state of recovery", body = ClusterRecoveryView)))]
+pub(super) async fn set_recovery_key(
+    ctx: RequestContext,
+    Json(request): Json<SetRecoveryKey>,
+) -> ApiResult {
+    ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Repositories, None)?;
+    let public_key = request.public_key;
+    if public_key.len() > TEXT_LEN_MAX || !BackupKey::is_public(&public_key) {
+        return Err(ApiError::invalid(
+            "/public_key",
+            "must be an age public key, which starts with `age1`",
+        ));
+    }
+    let state = ctx.change(ClusterCommand::SetRecoveryKey { public_key }).await?.state;
+    Ok(ApiResponse::ok(&view(&ctx, &state)).after(&state))
+}
+
 fn view(ctx: &RequestContext, state: &State) -> ClusterRecoveryView {
     let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, None);
     let mode = state.recovery_mode().map(|mode| {
@@ -48,5 +74,5 @@ fn view(ctx: &RequestContext, state: &State) -> ClusterRecoveryView {
             differences,
         }
     });
-    ClusterRecoveryView { mode }
+    ClusterRecoveryView { has_key: state.recovery_key().is_some(), mode }
 }

@@ -63,8 +63,7 @@ export default function RepositoriesPage() {
       task("Verify", { kind: "verify" }),
       others.length > 0 &&
         change("Sync", () => open(<SyncDialog {...{ repository, others }} onClose={close} />)),
-      Boolean(repository.spec.control_plane_key) &&
-        task("Back up the control plane", { kind: "back-up-control-plane" }),
+      task("Back up the control plane", { kind: "back-up-control-plane" }),
       removal({
         verb: "Prune",
         kind: "repository",
