@@ -5,6 +5,7 @@
 mod apply;
 mod backups;
 mod chaos;
+mod clocks;
 mod drain;
 mod failover;
 mod federation;
