@@ -156,6 +156,12 @@ impl BackupAttempt {
             point: capture.point,
             spec,
             pin: self.vm.pin.clone(),
+            addresses: self
+                .vm
+                .ports
+                .iter()
+                .map(|port| (port.slot, port.addresses.clone()))
+                .collect(),
             boot: self.vm.boot.clone(),
             disks: capture.disks.iter().map(disk).collect(),
             consistency: capture.consistency,

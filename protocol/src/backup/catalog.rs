@@ -1,6 +1,8 @@
 //! VM backups as stored in manifests and the catalog, and as exchanged with agents.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -46,6 +48,9 @@ pub struct BackupMetadata {
     /// The VM's spec without its user-data, which is in [`USER_DATA_ATTACHMENT`].
     pub spec: VmSpec,
     pub pin: Option<PlatformPin>,
+    /// The addresses that managed networks had assigned, by the slot of their NIC.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<u8, Vec<IpAddr>>,
     /// The VM's image. The backup has the whole root disk, but no kernel or initrd.
     pub boot: Option<ImageBoot>,
     pub disks: Vec<BackupDisk>,
@@ -89,6 +94,8 @@ impl BackupMetadata {
         let cloud_init = &self.spec.cloud_init;
         let has_secret = cloud_init.user_data.is_some() || cloud_init.sealed_user_data.is_some();
         require(!has_secret, "spec/cloud_init")?;
+        // A NIC has at most one address of each family.
+        require(self.addresses.values().all(|it| it.len() <= 2), "addresses")?;
         require(self.disks.len() <= DISKS_MAX + 1, "disks")
     }
 

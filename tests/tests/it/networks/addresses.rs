@@ -9,6 +9,8 @@ mod long {
     use novacron_tests::lab::testing::{self, CpuLoad};
     use novacron_tests::wait;
 
+    use crate::backups::support::back_up;
+
     #[test]
     fn restored_vm_gets_its_reservation_and_copies_get_their_own_addresses() -> Result<()> {
         let plan = Plan { name: "ipam".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
@@ -35,6 +37,18 @@ mod long {
             wait::for_true("both instances to have addresses", Duration::from_secs(60), || {
                 Ok(run("network addresses apps")?.contains("10.20.0.23"))
             })?;
+
+            // A new VM gets the address after the highest one, so only the backup knows this gap.
+            let backup = back_up(lab, "copy")?.meta.id.to_string();
+            let restore = ["backup", "restore", &backup, "--as", "copy", "--keep-identity"];
+            run("vm delete copy")?;
+            fleet.cli.run(&restore)?;
+            assert_eq!(address("copy")?, "10.20.0.21");
+            run("vm delete copy")?;
+            run("network reserve apps 10.20.0.21 other")?;
+            let warnings = String::from_utf8(fleet.cli.output(&restore)?.stderr)?;
+            assert!(warnings.contains("10.20.0.21 is no longer available"), "{warnings}");
+
             run("network forward apps 2525 --remove")?;
             assert!(!run("network show apps")?.contains("mail:25"));
             Ok(())

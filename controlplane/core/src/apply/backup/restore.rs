@@ -228,11 +228,29 @@ impl Transaction<'_> {
         }
         let mut vm = self.new_vm(new, self.check_spec(&backup.meta.project, &new.spec)?)?;
         self.check_mac_addresses(&vm, &new.spec, &[])?;
+        if new.id == backup.spec.origin.vm {
+            self.reuse_addresses(&mut vm, metadata_of(backup)?);
+        }
         let mut restore = restore_of(backup, new.operation, purpose);
         restore.live = live;
         vm.status.pin.clone_from(&metadata_of(backup)?.pin);
         (vm.status.origin, vm.status.restore) = (DiskOrigin::Backup, Some(restore));
-        Ok(vm)
+        Ok(vm.measured())
+    }
+
+    /// Gives each NIC of `vm` its addresses from the backup if they are free. The spec stays as it is.
+    fn reuse_addresses(&self, vm: &mut Vm, metadata: &BackupMetadata) {
+        let mut wanted = vm.clone();
+        for (at, nic) in vm.spec.networks.iter().enumerate() {
+            let Some(old) = nic.slot.and_then(|slot| metadata.addresses.get(&slot)) else {
+                continue;
+            };
+            wanted.spec.networks[at].addresses.clone_from(old);
+            match self.plan_ports(&wanted, None) {
+                Ok(ports) => vm.status.ports = ports,
+                Err(_) => wanted.spec.networks[at] = nic.clone(),
+            }
+        }
     }
 
     fn insert_restored(

@@ -131,6 +131,7 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
             let boot =
                 Some(ImageBoot { image: IMAGE, files: vec![kernel], cmdline: String::new() });
             let metadata = BackupMetadata {
+                addresses: [].into(),
                 sequence: None,
                 origin: origin.clone(),
                 taken_at: Timestamp(0),

@@ -73,6 +73,7 @@ fn metadata(request: &DesiredBackup) -> BackupMetadata {
         origin: request.origin.clone(),
         taken_at: request.origin.started_at,
         sequence: None,
+        addresses: [].into(),
         point: request.manifest,
         spec: *new_vm(1, "db").spec,
         pin: None,

@@ -8,6 +8,7 @@ use novacron_api::vm::VmAccepted;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{BootTestRequest, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
+use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::backup::catalog::USER_DATA_ATTACHMENT;
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::identity::access::{AccessKind, Verb};
@@ -71,9 +72,21 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
             };
             let vm = NewVm { id, name, spec: Box::new(spec), start, operation };
             let command = VmCommand::RestoreAsNew { backup, vm, host, live };
-            accepted_with(&ctx.change(command).await?, warnings)
+            let change = ctx.change(command).await?;
+            if let Some(vm) = change.state.vm(id).filter(|_| keep_identity) {
+                warnings.extend(lost_addresses(source, vm));
+            }
+            accepted_with(&change, warnings)
         }
     }
+}
+
+/// Warns of each address that `vm` had at the time of `backup`, but could not get back.
+fn lost_addresses(backup: &Backup, vm: &Vm) -> Vec<String> {
+    let old = backup.status.metadata.iter().flat_map(|it| it.addresses.values()).flatten();
+    let lost = old.filter(|old| vm.status.ports.iter().all(|port| !port.addresses.contains(old)));
+    lost.map(|old| format!("the address {old} is no longer available, so the VM has another"))
+        .collect()
 }
 
 /// Removes the settings that would conflict with the original VM. Returns a warning.
