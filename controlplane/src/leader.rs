@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use novacron_controlplane_core::command::VmCommand;
+use novacron_controlplane_core::command::{ClusterCommand, VmCommand};
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
@@ -341,6 +341,11 @@ impl LeaderTerm<'_> {
         self.leader.raft.step_membership_if(state, |step| self.keeps_data(state, step));
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
         let mut commands = self.fleet.reconcile(clock.now(), clock.timestamp(), state);
+        if !clock.is_following() {
+            // This member has not compared its clock with the others' yet.
+            commands
+                .retain(|it| !matches!(it, Command::Cluster(ClusterCommand::CorrectTime { .. })));
+        }
         commands.extend(self.autopilot.reconcile(clock.now(), clock.timestamp(), state));
         commands
     }

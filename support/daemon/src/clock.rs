@@ -52,6 +52,11 @@ impl Clock {
         BOOTED_AT_MS.store(booted_at_ms, Ordering::Relaxed);
     }
 
+    /// Whether [`Self::follow`] has been called.
+    pub fn is_following(&self) -> bool {
+        BOOTED_AT_MS.load(Ordering::Relaxed) != 0
+    }
+
     /// Returns the uncorrected system clock, to compare it with other clocks or the times of files.
     #[expect(clippy::disallowed_methods, reason = "this is the clock module")]
     pub fn system_time(&self) -> Timestamp {

@@ -249,7 +249,8 @@ impl Transaction<'_> {
         let copied_at = self.promote_replica(id, host_id);
         self.pin_for_start(id, host_id);
         // Unlike a counter, the clock does not go back when a control-plane backup is restored.
-        let now_ms = self.clock.0;
+        // A VM that is restored with its id must also outrank itself from before a correction.
+        let now_ms = self.clock.0.max(self.clock_peak.map_or(0, |peak| peak.0 + 1));
         self.update_vm(id, |status| {
             status.host = Some(host_id);
             status.epoch = now_ms.max(status.epoch + 1);

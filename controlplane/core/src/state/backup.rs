@@ -44,7 +44,7 @@ impl State {
             })
         };
         let current = newest.values().copied().filter(|backup| !is_superseded(backup));
-        let latest = current.max_by_key(|backup| backup.credible_time())?;
+        let latest = current.max_by_key(|backup| (backup.credible_time(), backup.time()))?;
         self.backup(latest.spec.manifest).filter(is_complete).or(Some(latest))
     }
 

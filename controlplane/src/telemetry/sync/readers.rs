@@ -85,7 +85,9 @@ impl Telemetry {
             ready_peers.extend(is_ready.then_some(*member));
             times.push(time + Millis::from(asked.elapsed()));
         }
-        if let Some(now) = majority_time(times, members.len() + 1, self.clock.timestamp()) {
+        let known =
+            if self.clock.is_following() { self.now() } else { self.cluster.state().clock() };
+        if let Some(now) = majority_time(times, members.len() + 1, known) {
             self.clock.follow(now);
         }
         let offset_ms = self.clock.system_time().0.abs_diff(self.clock.timestamp().0);
@@ -112,16 +114,13 @@ impl Telemetry {
     }
 }
 
-/// Returns the median of `times`, or `None` if they are not from most of the `members`. Between two
-/// middle clocks, the `current` time stays.
-fn majority_time(
-    mut times: Vec<Timestamp>,
-    members: usize,
-    current: Timestamp,
-) -> Option<Timestamp> {
+/// Returns the median of `times`, or `None` if they are not from most of the `members`. Of two
+/// middle clocks, the one closer to the last `known` time wins.
+fn majority_time(mut times: Vec<Timestamp>, members: usize, known: Timestamp) -> Option<Timestamp> {
     times.sort_unstable();
     let count = times.len();
-    (count > members / 2).then(|| current.clamp(times[(count - 1) / 2], times[count / 2]))
+    let middle = [times[(count - 1) / 2], times[count / 2]].into_iter();
+    middle.min_by_key(|time| time.0.abs_diff(known.0)).filter(|_| count > members / 2)
 }
 
 #[cfg(test)]

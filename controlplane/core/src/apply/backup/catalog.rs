@@ -197,7 +197,7 @@ impl Transaction<'_> {
         let is_failure =
             |it: &&Backup| it.spec.repository == repository && it.state() == BackupState::Failed;
         let mut failures = Vec::from_iter(self.backups_of(vm).filter(is_failure));
-        failures.sort_by_key(|backup| backup.status.reported_in);
+        failures.sort_by_key(|backup| backup.status.reported_in.filter(|_| !self.is_from_0_2));
         let old = failures.into_iter().rev().skip(FAILURES_RETAINED);
         let old: Vec<ObjectId> = old.map(|backup| backup.meta.id).collect();
         for id in old {
