@@ -177,6 +177,11 @@ impl Transaction<'_> {
     pub(crate) fn purge_host(&mut self, id: HostId) {
         self.cancel_drain(id, "the host was removed".to_owned());
         self.remove_replicas_on(id);
+        // Requests may be queued behind these backups.
+        let unfinished = self.backup_jobs_on(id).filter(|_| !self.is_from_0_2);
+        for backup in Vec::from_iter(unfinished.map(|backup| backup.meta.id)) {
+            self.expire_backup(backup, "the host was removed");
+        }
         let Some(host) = self.resources.hosts.remove(id) else { return };
         self.changed.push(ResourceId::Host(id));
         let name = &host.meta.name;

@@ -333,6 +333,9 @@ impl Transaction<'_> {
     /// Removes a VM's record from the cluster state and releases its host resources and disk
     /// replicas.
     pub(crate) fn purge_vm(&mut self, id: VmId) {
+        for deletion in self.queued_deletions(id) {
+            self.end_operation(deletion, OperationStatus::Done);
+        }
         self.cancel_queue(id, "the VM was deleted");
         if self.vm(id).is_some_and(|vm| vm.status.keeps_disks) {
             self.retain_last_replica(id);

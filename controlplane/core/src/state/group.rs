@@ -26,6 +26,8 @@ pub struct GroupInstance<'a> {
     pub host: Option<&'a Host>,
     pub status: VmStatus,
     pub health: InstanceHealth,
+    /// Whether requests wait for the VM, such as an earlier deletion by its group.
+    has_queue: bool,
     /// Position in the order of creation.
     pub number: u64,
     /// Whether the VM was created from the group's current template.
@@ -63,6 +65,7 @@ impl GroupInstance<'_> {
     fn has_terminated(&self) -> bool {
         let is_up = matches!(self.status, VmStatus::Running | VmStatus::Stopping);
         self.health == InstanceHealth::Terminating
+            && !self.has_queue
             && !matches!(self.status, VmStatus::Unknown | VmStatus::Deleting)
             && !(is_up && self.vm.status.target == TargetState::Stopped)
     }
@@ -94,6 +97,7 @@ impl State {
             };
             Some(GroupInstance {
                 vm,
+                has_queue: self.queued_for(vm.meta.id).next().is_some(),
                 host,
                 status,
                 health: if is_deleted { InstanceHealth::Terminating } else { membership.health },

@@ -205,7 +205,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Fails a running backup whose operation has timed out. A deletion goes on.
+    /// Fails a running backup that has timed out or lost its host. A deletion goes on.
     pub(crate) fn expire_backup(&mut self, id: ObjectId, reason: &str) {
         if self.backup(id).is_some_and(|backup| backup.status.job.is_some()) {
             self.fail_backup(id, reason);

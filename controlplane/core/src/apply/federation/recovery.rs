@@ -263,6 +263,7 @@ impl Transaction<'_> {
     /// Sets the power state of a VM, in place of any operation on it. Deleting forces it off.
     fn set_power(&mut self, vm: VmId, target: TargetState) {
         let reason = "superseded by a recovery plan".to_owned();
+        self.cancel_queue(vm, &reason);
         self.end_operation_on(OperationSubject::Vm(vm), OperationStatus::Cancelled { reason });
         self.update_vm(vm, |status| status.action = None);
         let is_removal = target == TargetState::Absent;

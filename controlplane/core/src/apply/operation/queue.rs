@@ -41,6 +41,14 @@ impl Transaction<'_> {
         let after = BTreeSet::from_iter(queuing.flat_map(|it| self.operations_of(vm, it)));
         let deadlines = after.iter().filter_map(|id| Some(self.operation(*id)?.spec.deadline));
         let deadline = deadlines.max().unwrap_or(self.clock) + kind.timeout();
+        if work == QueuedWork::Action(VmAction::Delete { keep_disks: true }) {
+            // An earlier deletion would leave no disks to keep.
+            for earlier in self.queued_deletions(vm) {
+                self.modify::<OperationSpec, _>(earlier, |_, status| {
+                    status.queued.iter_mut().for_each(|queued| queued.work = work.clone());
+                });
+            }
+        }
         self.insert_operation(operation, kind, OperationSubject::Vm(vm));
         self.modify::<OperationSpec, _>(operation, |spec, status| {
             (spec.deadline, status.queued) =
@@ -48,6 +56,11 @@ impl Transaction<'_> {
         });
         self.emit(EventKind::VmChanged, ResourceId::Vm(vm), message);
         Ok(Outcome::Vm { vm, operation })
+    }
+
+    pub(crate) fn queued_deletions(&self, vm: VmId) -> Vec<OperationId> {
+        let deletions = self.queued_for(vm).filter(|it| it.spec.kind == OperationKind::DeleteVm);
+        deletions.map(|operation| operation.meta.id).collect()
     }
 
     /// Cancels all queued requests of a VM.

@@ -165,8 +165,7 @@ impl Transaction<'_> {
 
     fn delete_instance(&mut self, group: &InstanceGroup, id: VmId) -> Result<(), Rejection> {
         let vm = self.resources.vms.require(id)?;
-        // The controller repeats its request, which must not fill the VM's queue.
-        if vm.status.target == TargetState::Absent || self.queued_for(id).next().is_some() {
+        if vm.status.target == TargetState::Absent {
             return Ok(());
         }
         // `delete_disks` covers the disks of the template, but not those that a user has added.

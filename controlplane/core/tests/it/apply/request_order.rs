@@ -3,7 +3,7 @@
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{OperationCommand, VmAction};
 use novacron_protocol::ByteCount;
-use novacron_protocol::vm::{DataDisk, OneShotKind, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{DataDisk, DiskRetention, OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
 
 use super::backups::{cluster, jobs, report, start};
@@ -105,4 +105,17 @@ fn restore_and_deletion_run_only_after_an_earlier_backup_has_succeeded() {
         report(&mut lab, 1, &job, is_ok).unwrap();
         assert_eq!([desired(&lab) != before, phase(&lab, 50) != "failed"], [is_ok; 2]);
     }
+}
+
+#[test]
+fn queued_deletion_keeps_the_disks_if_a_later_one_asks_for_that() {
+    let mut lab = cluster();
+    start(&mut lab, 3).unwrap();
+    lab.act(1, DELETE, 2).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true }, 1).unwrap();
+    let job = jobs(&lab, 1).remove(0);
+    report(&mut lab, 1, &job, true).unwrap();
+    assert_eq!(desired(&lab).retention, DiskRetention::All);
+    lab.report(1, VmState::Absent, "").unwrap();
+    assert_eq!(phases(&lab), ["done"; 3]);
 }

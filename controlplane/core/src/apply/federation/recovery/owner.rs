@@ -297,6 +297,7 @@ impl Transaction<'_> {
                 && vm.status.origin == DiskOrigin::Image
                 && vm.status.migration.is_none()
                 && self.open_operation_of(vm.meta.id).is_none()
+                && self.queued_for(vm.meta.id).next().is_none()
         };
         if let Some(vm) = vms.iter().rfind(|vm| !is_at_rest(vm)) {
             let (vm, target) = (vm.meta.id, vm.status.target);

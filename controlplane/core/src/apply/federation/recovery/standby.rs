@@ -25,7 +25,7 @@ use crate::resources::federation::recovery::{PlanMember, PlanProgress, RecoveryP
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::operation::{OperationKind, OperationSubject};
 use crate::resources::vm::Vm;
-use crate::resources::vm::admission::VmRequest;
+use crate::resources::vm::admission::{Admission, VmRequest};
 use crate::resources::vm::replica::{Replica, format_minute};
 use crate::state::State;
 
@@ -382,7 +382,9 @@ impl Transaction<'_> {
         let vms: Vec<&Vm> = vms.filter(|vm| vm.status.target != TargetState::Absent).collect();
         for vm in &vms {
             vm.check_deletable()?;
-            self.admit(vm, VmRequest::Delete)?;
+            if self.admit(vm, VmRequest::Delete)? == Admission::Queue {
+                return Err(conflict!("{vm} has a backup or queued requests; wait for them"));
+            }
             self.check_plan_allows(vm, None)?;
         }
         for vm in vms.iter().map(|vm| vm.meta.id).collect::<Vec<_>>() {
