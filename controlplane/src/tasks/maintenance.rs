@@ -9,6 +9,7 @@ mod upkeep;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::{RepositoryCommand, TaskSummary};
@@ -53,6 +54,7 @@ impl LeaderTask for MaintenanceContext {
 async fn maintain(context: &MaintenanceContext, runs: &TaskRuns) {
     let mut states = context.source.cluster.watch();
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<Job, AbortHandle>::new());
+    let turn = Arc::default();
     loop {
         running.retain(|_, handle| !handle.is_finished());
         let state = states.borrow_and_update().clone();
@@ -63,7 +65,7 @@ async fn maintain(context: &MaintenanceContext, runs: &TaskRuns) {
             let (id, name) = (repository.meta.id, &repository.meta.name);
             if repository.status.ready && is_current {
                 wanted.insert(Job::Upkeep(id));
-                let start = || tasks.spawn(upkeep::run(context.clone(), id));
+                let start = || tasks.spawn(upkeep::run(context.clone(), id, Arc::clone(&turn)));
                 running.entry(Job::Upkeep(id)).or_insert_with(start);
             }
             if deleting.contains(&id) && is_current {

@@ -11,7 +11,9 @@ use crate::rejection::Rejection;
 use crate::resources::backup::repository::{QueuedTask, Repository};
 use crate::resources::operation::Operation;
 
-const DAY_MS: u64 = 86_400_000;
+const DAY: Millis = Millis(86_400_000);
+/// Delay before a task that recovery depends on is tried again.
+const RETRY_DELAY: Millis = Millis(3_600_000);
 
 impl State {
     pub fn repository(&self, id: ObjectId) -> Option<&Repository> {
@@ -97,21 +99,35 @@ impl State {
         if !status.ready || self.maintenance_queue(meta.id).next().is_some() {
             return None;
         }
-        let due = |task: MaintenanceTask, days: u32, unless_queued: Timestamp| {
-            let last = status.queued_at.get(&task.to_string()).copied().unwrap_or(unless_queued);
-            // A time from a clock that was ahead must not put the task off.
-            (now >= last + Millis(u64::from(days) * DAY_MS) || last > now + Millis(DAY_MS))
-                .then_some(task)
+        // A time from a clock that was ahead must not put a task off.
+        let has_passed = |last: Timestamp, interval| now >= last + interval || last > now + DAY;
+        let is_due = |task: &MaintenanceTask, interval| {
+            let kind = task.to_string();
+            status.queued_at.get(&kind).is_none_or(|&last| {
+                let has_succeeded =
+                    status.results.get(&kind).is_some_and(|it| !it.failed && it.at >= last);
+                has_passed(last, if has_succeeded { interval } else { RETRY_DELAY })
+            })
         };
         // A check stores the repository's key for the recovery key.
-        let was_checked = status.queued_at.contains_key(&MaintenanceTask::Check.to_string());
-        if self.recovery_key.is_some() && !was_checked {
+        if self.recovery_key.is_some() && is_due(&MaintenanceTask::Check, Millis(u64::MAX)) {
             return Some(MaintenanceTask::Check);
         }
-        let backup = due(MaintenanceTask::BackUpControlPlane { images: false }, 1, Timestamp::ZERO);
-        (backup.filter(|_| self.backs_up_to(repository))).or_else(|| {
-            due(MaintenanceTask::Verify, spec.settings.verify_interval_days()?, meta.created_at)
-        })
+        let backup = MaintenanceTask::BackUpControlPlane { images: false };
+        if self.backs_up_to(repository) && is_due(&backup, DAY) {
+            return Some(backup);
+        }
+        let interval = Millis(u64::from(spec.settings.verify_interval_days()?) * DAY.0);
+        let last = status.queued_at.get(&MaintenanceTask::Verify.to_string());
+        // A verification can take hours, so it leaves the leader, and a recovery, room for other tasks.
+        let is_busy = |other: &Repository| {
+            other.spec.settings.host == spec.settings.host
+                && self.maintenance_queue(other.meta.id).next().is_some()
+        };
+        (has_passed(*last.unwrap_or(&meta.created_at), interval)
+            && self.last_restore.is_none_or(|restore| has_passed(restore.at, DAY))
+            && !self.repositories().any(is_busy))
+        .then_some(MaintenanceTask::Verify)
     }
 
     /// Returns a repository's running maintenance task, then the waiting ones.

@@ -1,9 +1,11 @@
 //! The maintenance that a repository gets without a request or schedule.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::RepositoryCommand;
 use novacron_protocol::{ObjectId, OperationId};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::worker::MaintenanceContext;
@@ -15,11 +17,13 @@ const DAMAGE_INTERVAL: Duration = Duration::from_secs(3_600);
 const DAMAGE_RETRY: Duration = Duration::from_secs(300);
 
 /// Queues the tasks that are due, and enters the damage that readers have found in the catalog.
-pub(super) async fn run(context: MaintenanceContext, id: ObjectId) {
+pub(super) async fn run(context: MaintenanceContext, id: ObjectId, turn: Arc<Mutex<()>>) {
     let (mut examined, mut examine_at) = (None, Instant::now());
     let current = || context.state().repository(id).cloned();
     while let Some(repository) = current() {
         let (name, now) = (&repository.meta.name, context.source.clock.timestamp());
+        // Whether a task is due depends on what other repositories have queued.
+        let own_turn = turn.lock().await;
         let due = context.state().due_maintenance(&repository, now);
         if let Some(task) = due {
             let operation = OperationId::from_uuid(random::uuid(now));
@@ -28,6 +32,7 @@ pub(super) async fn run(context: MaintenanceContext, id: ObjectId) {
                 tracing::warn!(repository = %name, %error, "cannot queue maintenance");
             }
         }
+        drop(own_turn);
         if examined != repository.status.suspected_in || examine_at <= Instant::now() {
             (examined, examine_at) =
                 (repository.status.suspected_in, Instant::now() + DAMAGE_INTERVAL);

@@ -160,7 +160,7 @@ mod long {
             let (identity, file) = (format!("{dir}.age"), format!("{dir}.backup"));
             create_vm(lab)?;
             succeeds(lab, "repository check default", "the repository is ready\n")?;
-            fails(lab, "repository back-up-control-plane default", "--control-plane-key")?;
+            fails(lab, "repository back-up-control-plane default", "cluster recovery-key")?;
             process::run("age-keygen", &["-o", &identity])?;
             let public = process::run("age-keygen", &["-y", &identity])?;
             let update = "repository edit default --keep-last 1 --control-plane-key";

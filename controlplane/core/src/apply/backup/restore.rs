@@ -22,6 +22,7 @@ use crate::resources::backup::catalog::{Backup, BackupSpec};
 use crate::resources::backup::restore::{adapted_spec, boot_test_spec};
 use crate::resources::event::EventKind;
 use crate::resources::host::Host;
+use crate::resources::image::Image;
 use crate::resources::operation::{Operation, OperationKind, OperationStatus, OperationSubject};
 use crate::resources::request::QueuedWork;
 use crate::resources::vm::admission::{Admission, VmRequest};
@@ -46,10 +47,16 @@ impl State {
     /// If the backup has no data, or the VM needs a kernel image that is missing.
     pub fn restored_spec(&self, backup: &Backup) -> Result<(VmSpec, Vec<String>), Rejection> {
         // After a control-plane restore, no member may have the data of a listed image.
+        self.spec_with_images(backup, |image| !image.status.holders.is_empty())
+    }
+
+    fn spec_with_images(
+        &self,
+        backup: &Backup,
+        is_usable: impl Fn(&Image) -> bool,
+    ) -> Result<(VmSpec, Vec<String>), Rejection> {
         let has_image = |id| {
-            self.image(id).is_some_and(|it| {
-                it.meta.project == backup.meta.project && !it.status.holders.is_empty()
-            })
+            self.image(id).is_some_and(|it| it.meta.project == backup.meta.project && is_usable(it))
         };
         let has_pool = |pool: &Name| {
             self.pool(pool).is_some_and(|it| it.spec.settings.allows(&backup.meta.project))
@@ -201,7 +208,11 @@ impl Transaction<'_> {
         }
         let backup = self.resources.backups.require(request.backup)?;
         let original = backup.spec.origin.vm;
-        let spec = Box::new(boot_test_spec(&self.restored_spec(backup)?.0, &backup.meta.name));
+        let (spec, _) = match self.is_from_0_2 {
+            true => self.spec_with_images(backup, |_| true)?,
+            false => self.restored_spec(backup)?,
+        };
+        let spec = Box::new(boot_test_spec(&spec, &backup.meta.name));
         let name = format!("boot-test-{id}").parse().expect("a UUID is valid in a name");
         let new = NewVm { id, name, spec, start: StartPolicy::Start, operation };
         let purpose = RestorePurpose::BootTest(request.test.clone());

@@ -3,9 +3,13 @@
 use novacron_protocol::backup::repository::MaintenanceTask;
 
 use crate::apply::transaction::Transaction;
-use crate::command::{BackupCommand, Command, HostCommand, RepositoryCommand, VmCommand};
+use crate::command::{
+    BackupCommand, Command, FederationCommand, HostCommand, RepositoryCommand, VmCommand,
+};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::federation::recovery::RecoveryCommand;
 use crate::resources::host::HostKey;
 
 impl Transaction<'_> {
@@ -18,6 +22,12 @@ impl Transaction<'_> {
                 | VmCommand::RecordGuestAccess { .. },
             ) => false,
             Command::Vm(_)
+            | Command::Delete { id: ResourceId::InstanceGroup(_), .. }
+            | Command::Federation(FederationCommand::Recovery(
+                RecoveryCommand::FailOver { .. }
+                | RecoveryCommand::StartTest { .. }
+                | RecoveryCommand::EndTest { .. },
+            ))
             | Command::Host(HostCommand::Drain { .. })
             | Command::Backup(BackupCommand::Start(_) | BackupCommand::Delete { .. }) => true,
             Command::Repository(RepositoryCommand::Start { task, .. }) => {

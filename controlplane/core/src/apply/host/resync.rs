@@ -69,7 +69,7 @@ impl Transaction<'_> {
         self.check_needs_resync(host)?;
         held.iter().try_for_each(|(vm, _)| self.check_user_data(&vm.spec))?;
         for (vm, state) in held {
-            let known = self.vm(vm.id).cloned();
+            let known = self.vm(vm.id).filter(|_| !self.is_from_0_2).cloned();
             let is_outdated = known.as_ref().is_some_and(|known| vm.epoch < known.status.epoch);
             if self.is_newer_on_host(host, vm, *state) {
                 self.import_vm(host, vm);

@@ -294,6 +294,7 @@ fn repository_is_verified_weekly_also_after_a_clock_was_ahead() {
         result: Ok(String::new().into()),
     };
     lab.apply(finish(LOCAL)).unwrap();
+    lab.apply(OperationCommand::Cancel { operation: operation(OFFSITE) }).unwrap();
     let due = |lab: &Fixture, day: u64| {
         lab.state
             .due_maintenance(lab.state.repository(repository).unwrap(), Timestamp(day * 86_400_000))
