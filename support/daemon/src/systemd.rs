@@ -1,10 +1,15 @@
 //! systemd readiness (`Type=notify`) and watchdog notifications. Without systemd they are no-ops.
 
 use std::future::Future;
+use std::process::Command;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
+
+/// Time for one query. systemd is at its busiest when it stops all units at once.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+const QUERY_ATTEMPTS: u32 = 3;
 
 /// Notifies systemd that the daemon is ready.
 pub fn ready(status: &str) {
@@ -32,16 +37,29 @@ pub fn delay_stop(time: Duration, status: &str) {
 
 /// Returns whether systemd is shutting the whole machine down. Blocks while it asks.
 pub fn is_machine_stopping() -> bool {
-    let mut systemctl = std::process::Command::new("systemctl");
+    let mut systemctl = Command::new("systemctl");
     // A sandbox hides PID 1, by which systemctl would tell that it is not in a chroot.
     systemctl
         .arg("is-system-running")
         .env("SYSTEMD_IGNORE_CHROOT", "1")
         .env_remove("NOTIFY_SOCKET");
-    let timeout = std::time::Duration::from_secs(10);
-    is_service()
-        && novacron_process::run(&mut systemctl, &[], timeout)
-            .is_ok_and(|output| output.stdout == b"stopping\n")
+    is_service() && reports_stopping(&mut systemctl)
+}
+
+/// Runs `query` until it prints the system's state. Taking silence for "running" would leave the
+/// guests to be killed with their host.
+fn reports_stopping(query: &mut Command) -> bool {
+    for attempt in 1..=QUERY_ATTEMPTS {
+        delay_stop(2 * QUERY_TIMEOUT, "stopping");
+        let state = novacron_process::run(query, &[], QUERY_TIMEOUT).map(|output| output.stdout);
+        match state.unwrap_or_default().trim_ascii() {
+            b"" | b"unknown" => {
+                tracing::warn!(attempt, "cannot ask systemd whether the host stops")
+            }
+            state => return state == b"stopping",
+        }
+    }
+    false
 }
 
 /// Sends one keep-alive notification to the systemd watchdog.
@@ -83,5 +101,20 @@ pub async fn stop_requested() {
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "cannot notify systemd");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unanswered_query_is_repeated() {
+        for (state, expected) in [("stopping", true), ("degraded", false)] {
+            let (dir, mut query) = (tempfile::tempdir().unwrap(), Command::new("sh"));
+            let script = "mkdir first || { mkdir second && echo unknown; } || echo $0";
+            query.args(["-c", script, state]).current_dir(&dir);
+            assert_eq!(reports_stopping(&mut query), expected);
+        }
     }
 }
