@@ -58,18 +58,29 @@ function RecoveryKey({ isSet }: { isSet: boolean }) {
         </Button>
       }
     >
-      <p>{isSet ? "A recovery key is set." : "Without a key, the cluster does not back itself up."}</p>
+      <p>
+        {isSet ? "A recovery key is set." : "Without a key, the cluster does not back itself up."}
+      </p>
       {key !== undefined && (
         <FormDialog
           title="Set the recovery key"
           submitLabel="Save"
-          onSubmit={() => unwrap(api.PUT("/api/v1/cluster/recovery/key", { body: { public_key: key.trim() } }))}
+          onSubmit={() =>
+            unwrap(api.PUT("/api/v1/cluster/recovery/key", { body: { public_key: key.trim() } }))
+          }
           onClose={() => setKey(undefined)}
         >
           <p>
             Run <code>age-keygen -o recovery.key</code>, and keep that file outside the cluster.
           </p>
-          <TextField label="Public key" name="/public_key" placeholder="age1..." required value={key} onChange={setKey} />
+          <TextField
+            label="Public key"
+            name="/public_key"
+            placeholder="age1..."
+            required
+            value={key}
+            onChange={setKey}
+          />
         </FormDialog>
       )}
     </Card>

@@ -107,6 +107,10 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/images" | "/images/{image}" => manifest(json!({ "manifest": targets.image })),
         "/images/{image}/replicate" => json!({ "to_cluster": "sample" }),
         "/image-imports/pull" => json!({ "name": "pulled", "source": "sample" }),
+        "/cluster/recovery/accept" => json!({}),
+        "/cluster/recovery/key" => {
+            json!({ "public_key": novacron_archive::BackupKey::generate().1 })
+        }
         "/blobs/missing" => json!({ "digests": [targets.image] }),
         "/volumes" | "/volumes/{volume}" => {
             manifest(json!({ "size": 1 << 30, "host": (targets.object)("host") }))
