@@ -59,10 +59,11 @@ fn show(lab: &Lab, backup: &BackupView) -> Result<BackupView> {
 
 #[test]
 fn damage_that_a_restore_or_full_backup_meets_is_recorded_and_healed() -> Result<()> {
-    let plan = Plan { name: "heal".to_owned(), members: 1, hosts: 1, driver: Driver::Simulated };
+    let plan = Plan { name: "heal".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
     testing::with_lab(plan, CpuLoad::Low, |lab| {
         let dir = lab.add_repository()?;
         create_vm(lab)?;
+        succeeds(lab, "vm stop web --force", "")?;
         for (copy, is_restored_first) in [("one", true), ("two", false)] {
             let damaged = [back_up(lab)?, back_up(lab)?];
             let script =
