@@ -1,6 +1,6 @@
 //! Counts restarts and one-time actions. Each is journaled before it runs, so that it runs only once.
 
-use novacron_protocol::vm::{OneShotAction, TargetState};
+use novacron_protocol::vm::{OneShotAction, OneShotKind, TargetState};
 
 use super::retry::truncate_reason;
 use super::transition::VmPhase;
@@ -57,6 +57,19 @@ impl VmReconciler {
         // unreachable. Reverting to a live snapshot, for example, would start the guest.
         let may_run = self.hold.is_none() && self.host_shutdown.is_none();
         (is_new && at_rest && may_run && self.owns_disks()).then(|| action.clone())
+    }
+
+    /// Returns the number of the last finished action. A new or deleted snapshot counts only after
+    /// a poll, because the same report tells a queued restore whether the VM has snapshots to lose.
+    pub(super) fn reported_actions(&self) -> u32 {
+        use OneShotKind::{DeleteSnapshot, TakeSnapshot};
+        let finished = self.counts.actions_finished;
+        let changed_snapshots = self.desired.action.as_ref().is_some_and(|action| {
+            action.number == finished && matches!(action.kind, TakeSnapshot(_) | DeleteSnapshot(_))
+        });
+        let is_unconfirmed =
+            changed_snapshots && self.action_failure.is_empty() && self.needs_poll();
+        finished.saturating_sub(is_unconfirmed.into())
     }
 
     pub(super) fn handle_action_ended(&mut self, outcome: TaskOutcome) {

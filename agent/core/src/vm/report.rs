@@ -37,7 +37,7 @@ impl VmReconciler {
             restarts: self.journaled.restarts,
             reason: reason.to_owned(),
             migration_outcome: self.handover.outcome(self.role()).cloned(),
-            actions: self.counts.actions_finished,
+            actions: self.reported_actions(),
             action_failure: self.action_failure.clone(),
             defined: self.counts.defined,
             has_snapshots: self.has_snapshots,

@@ -138,6 +138,16 @@ fn restore_cannot_overtake_a_backup_and_replaces_a_missing_disk() -> Result<()> 
         cli.run(&["operation", "wait", last.trim()])?;
         ensure!(qemu_io("read", &disk).is_err(), "the old backup has the new data");
 
+        lab.network.cut(1)?;
+        cli.run_line("vm snapshot create db last --detach")?;
+        let refused = cli.run_line(&format!("backup restore {old} --in-place --detach"))?;
+        lab.network.heal(1)?;
+        ensure_rejected(
+            cli.run(&["operation", "wait", refused.trim()]),
+            "snapshots would be lost",
+        )?;
+        cli.run_line("vm snapshot delete db last")?;
+
         let newest = backups_of(lab, "db")?[0].meta.id;
         let away = lab.dir().join("away.qcow2");
         fs::rename(&disk, &away)?;
