@@ -54,7 +54,7 @@ fn reports_stopping(query: &mut Command) -> bool {
         let state = novacron_process::run(query, &[], QUERY_TIMEOUT).map(|output| output.stdout);
         match state.unwrap_or_default().trim_ascii() {
             b"" | b"unknown" => {
-                tracing::warn!(attempt, "cannot ask systemd whether the host stops")
+                tracing::warn!(attempt, "cannot ask systemd whether the host stops");
             }
             state => return state == b"stopping",
         }

@@ -64,10 +64,10 @@ impl GroupInstance<'_> {
     /// Whether the instance was asked to shut down, and no longer has to be waited for.
     fn has_terminated(&self) -> bool {
         let is_up = matches!(self.status, VmStatus::Running | VmStatus::Stopping);
-        self.health == InstanceHealth::Terminating
-            && !self.has_queue
-            && !matches!(self.status, VmStatus::Unknown | VmStatus::Deleting)
-            && !(is_up && self.vm.status.target == TargetState::Stopped)
+        let must_wait = self.has_queue
+            || matches!(self.status, VmStatus::Unknown | VmStatus::Deleting)
+            || (is_up && self.vm.status.target == TargetState::Stopped);
+        self.health == InstanceHealth::Terminating && !must_wait
     }
 }
 

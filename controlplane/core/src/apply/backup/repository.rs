@@ -144,7 +144,7 @@ impl Transaction<'_> {
             .map(|task| task.to_string());
         for id in self.resources.repositories.ids() {
             self.modify::<RepositorySpec, _>(id, |_, it| {
-                it.queued_at.retain(|task, _| !stale.contains(task))
+                it.queued_at.retain(|task, _| !stale.contains(task));
             });
         }
         self.emit(EventKind::ClusterRecoveryKeySet, None, "the recovery key was set");

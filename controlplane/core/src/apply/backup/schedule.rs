@@ -86,7 +86,7 @@ impl Transaction<'_> {
                 reports.iter().for_each(|report| self.record_run_report(*host, report));
             }
             ScheduleCommand::MarkMissing { schedule, runs } => {
-                self.mark_missing(*schedule, runs)?
+                self.mark_missing(*schedule, runs)?;
             }
             ScheduleCommand::CloseTarget { schedule, ended, through, missed } => {
                 self.close_target(*schedule, *ended, *through, missed.clone());

@@ -33,7 +33,7 @@ impl Transaction<'_> {
         let operations = &self.resources.operations;
         for id in operations.ids_where(|it| it.is_open() && it.meta.created_at > now) {
             self.modify::<OperationSpec, _>(id, |spec, _| {
-                spec.deadline = now + spec.kind.timeout()
+                spec.deadline = now + spec.kind.timeout();
             });
         }
         for id in self.resources.hosts.ids_where(|host| host.status.connectivity_since > now) {
