@@ -72,7 +72,8 @@ fn load(lab: &mut Lab, version: &str) -> Result<()> {
     wait::for_true("the host to rejoin", LIMIT, || {
         lab.hosts[0].join_again(&agent::rejoin_token(&lab.cli(), "h1")?).map(|()| true)
     })?;
-    lab.hosts[0].agent.start()
+    lab.hosts[0].agent.start()?;
+    lab.fleet().accept_restore(LIMIT)
 }
 
 fn verify(lab: &Lab) -> Result<()> {
