@@ -10,6 +10,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::storage::image::ImageFile;
 use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolBackend, PoolSpace};
 use novacron_protocol::{ByteCount, Name, ObjectId};
@@ -98,6 +99,13 @@ impl PoolDisk {
             tracing::debug!(disk = %self.location(), %error, "cannot extend the disk's file");
         }
         Ok(())
+    }
+
+    /// Returns the name by which users know a VM's disk.
+    pub(crate) fn name_or_root(&self) -> Name {
+        self.name
+            .clone()
+            .unwrap_or_else(|| ROOT_DISK.parse().expect("the constant is a valid name"))
     }
 
     pub fn location(&self) -> DiskLocation {

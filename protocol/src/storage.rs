@@ -4,6 +4,7 @@ pub mod copy;
 pub mod disk_move;
 pub mod export;
 pub mod image;
+pub mod missing;
 pub mod pool;
 pub mod replica;
 pub mod volume;

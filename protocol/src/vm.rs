@@ -160,6 +160,9 @@ pub enum DiskOrigin {
     Replica,
     /// The disks come from [`DesiredVm::restore`], and replace any that exist.
     Backup,
+    /// Like `Image`, but a user has given up the data of the VM's missing disks, so they are
+    /// created again.
+    Recreated,
 }
 
 /// Selects the disks that a host keeps when a VM is removed from it. The kept disks become

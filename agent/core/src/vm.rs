@@ -391,7 +391,9 @@ impl VmReconciler {
                 }
                 self.apply_event(now, VmEvent::Done);
             }
-            TaskOutcome::Rejected(reason) if is_part_of_migration => {
+            TaskOutcome::Rejected(reason) | TaskOutcome::DisksMissing { reason, .. }
+                if is_part_of_migration =>
+            {
                 self.apply_event(now, VmEvent::Failed);
                 self.retry = None;
                 self.handover
@@ -402,6 +404,11 @@ impl VmReconciler {
                 if self.state != VmPhase::Stopping {
                     self.back_off(now, RetryKind::Failed, step, reason);
                 }
+            }
+            TaskOutcome::DisksMissing { disks, reason } => {
+                self.apply_event(now, VmEvent::Failed);
+                self.back_off(now, RetryKind::Failed, step, reason);
+                self.retry = self.retry.take().map(|it| RetryState { missing_disks: disks, ..it });
             }
             TaskOutcome::Unavailable(reason) => {
                 self.apply_event(now, VmEvent::Failed);
@@ -611,7 +618,8 @@ impl VmReconciler {
             RetryKind::Crashed => (CRASHED_BACKOFF, &mut self.crashes),
         };
         let until = Some(now + delays.next_delay(count));
-        self.retry = Some(RetryState { kind, step, reason: truncate_reason(reason), until });
+        let reason = truncate_reason(reason);
+        self.retry = Some(RetryState { kind, step, reason, missing_disks: Vec::new(), until });
     }
 
     fn task(&mut self, step: VmStep) -> VmTask {

@@ -14,6 +14,7 @@ use super::calls::HypervisorCalls;
 use super::drift_check::{self, LiveState};
 use super::journal_writer::JournalWriter;
 use super::{saved_guest, snapshots};
+use crate::backend::PoolDisk;
 use crate::backup::restore::Restorer;
 use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
@@ -25,7 +26,7 @@ use crate::network::client::NetworkClient;
 use crate::replication::ReplicaStore;
 use crate::storage::copy::DiskCopier;
 use crate::storage::images::{BlobSource, ImageStore};
-use crate::storage::layout::VmFiles;
+use crate::storage::layout::{VmFiles, lost_disk};
 
 /// How long a start waits for the VM's networks before it is retried. A longer wait could outlast
 /// the lease under which the start was decided.
@@ -310,7 +311,8 @@ impl Executor {
                 return HypervisorError::from(error).into_outcome();
             }
             let copied = match desired.origin {
-                DiskOrigin::Image => Ok(TaskOutcome::Done),
+                DiskOrigin::Image => vms.run_blocking(&desired, check_disks).await,
+                DiskOrigin::Recreated => Ok(TaskOutcome::Done),
                 DiskOrigin::Backup => Ok(restored.await),
                 DiskOrigin::Vm(source) if replica_store.is_from_peer(source) => {
                     let (vm, images) = (Arc::clone(&desired), Arc::clone(&images));
@@ -391,6 +393,15 @@ fn retry_if_locked(error: HypervisorError) -> HypervisorError {
         }
         other => other,
     }
+}
+
+/// Reports all missing disks of `vm` at once, and before any image is downloaded.
+fn check_disks(vms: &VmFiles, vm: &DesiredVm) -> StorageResult<TaskOutcome> {
+    let missing = vms.missing_disks(vm)?;
+    Ok(missing.first().map_or(TaskOutcome::Done, |first| TaskOutcome::DisksMissing {
+        disks: missing.iter().map(PoolDisk::name_or_root).collect(),
+        reason: lost_disk(first).to_string(),
+    }))
 }
 
 /// Downloads a VM's images and creates its disks.

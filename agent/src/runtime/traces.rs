@@ -50,7 +50,9 @@ impl TaskTraces {
             | TaskOutcome::Skipped
             | TaskOutcome::Reverted(_)
             | TaskOutcome::Abandoned => {}
-            TaskOutcome::Rejected(why) | TaskOutcome::Unavailable(why) => trace::fail(&span, why),
+            TaskOutcome::Rejected(why)
+            | TaskOutcome::DisksMissing { reason: why, .. }
+            | TaskOutcome::Unavailable(why) => trace::fail(&span, why),
             TaskOutcome::NotFound => trace::fail(&span, "the domain does not exist"),
             TaskOutcome::Unreachable => trace::fail(&span, "the hypervisor did not respond"),
         }

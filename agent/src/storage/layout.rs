@@ -46,7 +46,7 @@ use crate::storage::images::ImageStore;
 use crate::storage::pools::StoragePools;
 use crate::storage::volumes::VolumeStore;
 
-pub(crate) use disks::CopyPlan;
+pub(crate) use disks::{CopyPlan, lost_disk};
 pub(crate) use firmware::FirmwareState;
 pub(crate) use moved::MoveProgress;
 pub(crate) use replicas::{file_name, replica_file};
@@ -263,11 +263,11 @@ impl VmFiles {
     }
 
     /// Runs `work` on the files of `vm`. A pool can hang, so work on one gets a dedicated thread.
-    pub(crate) async fn run_blocking(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         vm: &DesiredVm,
-        work: impl FnOnce(&Self, &DesiredVm) -> StorageResult<()> + Send + 'static,
-    ) -> StorageResult<()> {
+        work: impl FnOnce(&Self, &DesiredVm) -> StorageResult<T> + Send + 'static,
+    ) -> StorageResult<T> {
         let (files, vm) = (self.clone(), Box::new(vm.clone()));
         if pools_in(&vm).is_empty() {
             return blocking::run(move || work(&files, &vm)).await;

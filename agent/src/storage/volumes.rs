@@ -154,7 +154,7 @@ impl VolumeStore {
         Err(error)
     }
 
-    fn find_in(
+    pub(super) fn find_in(
         &self,
         pool: Option<&Name>,
         id: VolumeId,

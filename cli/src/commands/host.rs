@@ -1,6 +1,7 @@
 //! `novacron host`: manages hypervisor hosts.
 
 mod drain;
+mod replace;
 
 use clap::Subcommand;
 use novacron_api::host::{ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView};
@@ -99,6 +100,11 @@ pub(crate) enum HostCommand {
         #[command(flatten)]
         options: drain::DrainOptions,
     },
+    /// Let a reinstalled or new machine take a host's place, and recover its VMs
+    ///
+    /// Prints a join token, unless the machine has rejoined already. Each VM whose disks it lacks
+    /// then starts from its newest replica or backup. Make sure that the old machine stays off.
+    Replace(replace::ReplaceArgs),
     /// Remove an empty host and revoke its agent's certificate
     #[command(alias = "remove")]
     Delete {
@@ -142,6 +148,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             report(client.post_empty(&path(&host, "uncordon")?)?, "uncordoned")
         }
         HostCommand::Credentials(args) => cloud::set_credentials(invocation, args),
+        HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),
         HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &host),

@@ -14,6 +14,7 @@ mod import;
 pub(super) mod inventory;
 pub(crate) mod local;
 mod nic;
+mod recover;
 mod rename;
 mod screenshot;
 mod snapshot;
@@ -239,6 +240,14 @@ pub(crate) enum VmCommand {
         /// Name or ID of the VM
         vm: String,
     },
+    /// Replace a VM's missing disks from its replica or a backup, or with empty disks
+    ///
+    /// A host notices a missing disk when the VM starts. Without --from, this lists the choices and
+    /// changes nothing. A replica or backup that you pass over is kept.
+    #[command(after_help = "Examples:
+  novacron vm recover db1
+  novacron vm recover db1 --from backup")]
+    Recover(recover::RecoverArgs),
     /// Manage VM snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -483,6 +492,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Reset(args) => action(args, "reset"),
         VmCommand::Repin { vm } => hardware::repin(invocation, &vm),
         VmCommand::UserData { vm } => cloud_init::reveal(invocation, &vm),
+        VmCommand::Recover(args) => recover::run(invocation, &args),
         VmCommand::Rename(args) => rename::run(invocation, args),
         VmCommand::Snapshot(command) => snapshot::run(invocation, command),
         VmCommand::Cdrom(command) => hardware::cdrom(invocation, command),

@@ -198,6 +198,7 @@ impl Transaction<'_> {
             C::ConfirmDown { host, vms } => self.confirm_down(*host, *vms),
             C::RecordReenrolment { host } => self.record_reenrolment(*host),
             C::RemoveLost { host } => self.remove_lost_host(*host),
+            C::Replace { host } => self.replace_host(*host),
             C::Adopt { host, inventory } => self.adopt_host(*host, inventory),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),
             C::ResyncPools { host, held } => self.resync_pools(*host, held),
@@ -235,6 +236,9 @@ impl Transaction<'_> {
             C::TestBackup(request) => self.test_backup(request),
             C::MoveDisks { vm, request, operation, expected } => {
                 self.move_disks(*vm, request, *operation, *expected)
+            }
+            C::Recover { vm, from, operation, expected } => {
+                self.recover_vm(*vm, *from, *operation, *expected)
             }
             C::Repin { vm, expected } => self.repin_vm(*vm, *expected),
             C::Rename { vm, name, expected } => self.rename_vm(*vm, name, *expected),

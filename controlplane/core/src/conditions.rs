@@ -115,6 +115,8 @@ conditions! {
     }
     Vms {
         "vm-failed": Failure, GENERAL, each!(vm_failed), "run `novacron vm show NAME`";
+        "vm-disks-missing": Failure, GENERAL, each!(vm_disks_missing),
+            "run `novacron vm recover NAME` for the choices";
         "vm-unplaced": Warning, GENERAL, each!(vm_unplaced), "run `novacron vm explain NAME` for the reason";
         "vm-power-state": Warning, GENERAL, each!(vm_power_state), "run `novacron vm show NAME`";
         "vm-rule-broken": Warning, GENERAL, checks::rule_violations,

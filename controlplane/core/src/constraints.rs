@@ -8,6 +8,7 @@ pub(crate) mod colocation;
 pub mod dedicated;
 pub mod drain;
 pub mod filter;
+pub mod missing_disks;
 pub mod network;
 pub mod platform;
 pub(crate) mod preemption;

@@ -6,6 +6,7 @@ use novacron_protocol::backup::restore::RestoreView;
 use novacron_protocol::federation::migration::ClusterMigrationView;
 use novacron_protocol::network::status::PortView;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
+use novacron_protocol::storage::missing::{DiskSource, MissingDisks};
 use novacron_protocol::vm::{PlatformPin, TargetState, VmSpec, VmState, VmStatus};
 use novacron_protocol::{ByteCount, HostRef, Labels, Name, UtcTime, VmId};
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,13 @@ pub struct RenameVm {
     pub name: Name,
 }
 
+/// Request body of `POST /vms/{vm}/recover`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RecoverVm {
+    pub from: DiskSource,
+}
+
 /// Request body of `POST /vms/{vm}/snapshots`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -95,6 +103,9 @@ pub struct VmView {
     /// The restore in progress, also while the VM already runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreView>,
+    /// Set while the VM has failed because its host lacks disks that it once had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_disks: Option<MissingDisks>,
     /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
     /// Whether `host` is a cloud host. The cloud then provides the VM's NIC.

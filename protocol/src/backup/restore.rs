@@ -33,6 +33,8 @@ pub enum RestorePurpose {
     Recovery,
     /// The VM is deleted when the test ends.
     BootTest(BootTest),
+    /// After a failure, the disks are still missing. One that was put back meanwhile is kept.
+    MissingDisks,
 }
 
 /// The progress of a [`DesiredRestore`].

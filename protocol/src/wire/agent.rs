@@ -9,11 +9,12 @@ use super::signed::SignedDesiredSet;
 use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
-    CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX, FRAME_BYTES_MAX,
-    MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX, NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX,
-    NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX, POOL_MESSAGE_LEN_MAX,
-    POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX,
-    RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX, DISKS_MAX,
+    FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX, NETWORK_ERROR_LEN_MAX,
+    NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
+    POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
+    REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX,
+    VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
@@ -101,6 +102,7 @@ impl HostReport {
                 RESTORE_ERROR_LEN_MAX,
             )?;
             check_count("addresses", vm.addresses.len(), VM_ADDRESSES_MAX)?;
+            check_count("missing disks", vm.missing_disks.len(), DISKS_MAX + 1)?;
             match &vm.migration_outcome {
                 Some(MigrationOutcome::Aborted { reason, .. }) => check_text(reason),
                 Some(MigrationOutcome::Completed { .. }) | None => Ok(()),

@@ -249,6 +249,9 @@ pub struct ObservedVm {
     pub restore: Option<Box<ObservedRestore>>,
     /// Result of the current phase of [`DesiredVm::disk_move`], once it is final.
     pub disk_move: Option<Box<DiskMoveOutcome>>,
+    /// The disks for whose lack the VM is `Failed`: `root`, and at most `DISKS_MAX` data disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_disks: Vec<Name>,
 }
 
 impl ObservedVm {
@@ -273,6 +276,7 @@ impl ObservedVm {
             addresses: Vec::new(),
             restore: None,
             disk_move: None,
+            missing_disks: Vec::new(),
         }
     }
 }

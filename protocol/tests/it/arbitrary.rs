@@ -236,6 +236,7 @@ fn observed() -> impl Strategy<Value = ObservedVm> {
             defined,
             has_snapshots,
             forced_off: !has_snapshots,
+            missing_disks: Vec::new(),
             disk_move: None,
             restore: None,
             addresses: vec![actions.to_be_bytes().into()],

@@ -434,6 +434,7 @@ samples!(disk_origin: DiskOrigin {
     "vm": DiskOrigin::Vm(_) => DiskOrigin::Vm(vm()),
     "replica": DiskOrigin::Replica => DiskOrigin::Replica,
     "backup": DiskOrigin::Backup => DiskOrigin::Backup,
+    "recreated": DiskOrigin::Recreated => DiskOrigin::Recreated,
 });
 
 samples!(replication_side: ReplicationSide {

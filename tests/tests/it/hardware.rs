@@ -147,9 +147,9 @@ fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     run("vm stop new --force")?;
     run("vm disk detach new scsi")?;
     run("vm start new")?;
-    refused("vm snapshot revert new before", "a disk that was detached since")?;
+    refused("vm snapshot revert new before", "a disk that was lost or detached since")?;
     run("vm disk attach new scsi --size 1MiB --bus scsi")?;
-    refused("vm snapshot revert new before", "a disk that was detached since")?;
+    refused("vm snapshot revert new before", "a disk that was lost or detached since")?;
     run("vm snapshot delete new before")?;
     run("vm snapshot create new before")?;
     run("vm snapshot revert new before")?;

@@ -85,9 +85,9 @@ impl VmReconciler {
         }
         self.action_failure = match outcome {
             TaskOutcome::Done | TaskOutcome::Skipped | TaskOutcome::Reverted(_) => String::new(),
-            TaskOutcome::Rejected(reason) | TaskOutcome::Unavailable(reason) => {
-                truncate_reason(reason)
-            }
+            TaskOutcome::Rejected(reason)
+            | TaskOutcome::DisksMissing { reason, .. }
+            | TaskOutcome::Unavailable(reason) => truncate_reason(reason),
             TaskOutcome::NotFound => DOMAIN_MISSING.to_owned(),
             TaskOutcome::Unreachable | TaskOutcome::Abandoned => INTERRUPTED.to_owned(),
         };

@@ -45,6 +45,7 @@ impl VmReconciler {
             addresses: self.addresses.known().to_vec(),
             restore: None,
             disk_move: self.move_outcome().cloned().map(Box::new),
+            missing_disks: self.retry.iter().flat_map(|it| it.missing_disks.clone()).collect(),
         }
     }
 }

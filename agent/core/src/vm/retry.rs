@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use novacron_protocol::Name;
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::types::backoff::Backoff;
 
@@ -13,6 +14,7 @@ pub(super) struct RetryState {
     pub(super) kind: RetryKind,
     pub(super) step: Option<VmStep>,
     pub(super) reason: String,
+    pub(super) missing_disks: Vec<Name>,
     /// Time of the next retry; `None` once the retry is due.
     pub(super) until: Option<Duration>,
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use novacron_protocol::Generation;
 use novacron_protocol::vm::OneShotKind;
 use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::{Generation, Name};
 
 /// Work for the agent to perform on one VM. Every variant except [`Self::Action`] is idempotent.
 #[derive(Debug, Clone, PartialEq, Eq, strum::IntoStaticStr)]
@@ -58,6 +58,11 @@ pub enum TaskOutcome {
     Reverted(Generation),
     /// The task failed with an error that a retry is unlikely to fix.
     Rejected(String),
+    /// Like `Rejected`, because the VM once had these disks and they no longer exist.
+    DisksMissing {
+        disks: Vec<Name>,
+        reason: String,
+    },
     /// A dependency of the task is temporarily unavailable.
     Unavailable(String),
     /// The domain no longer exists.

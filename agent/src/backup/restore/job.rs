@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use novacron_protocol::backup::catalog::{NVRAM_ATTACHMENT, TPM_ATTACHMENT};
+use novacron_protocol::backup::catalog::{BackupMetadata, NVRAM_ATTACHMENT, TPM_ATTACHMENT};
 use novacron_protocol::backup::restore::RestorePurpose;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_repository::store::Throttle;
 use novacron_repository::{Manifest, Progress, Repository};
 
@@ -17,7 +18,7 @@ use super::live::LiveRestore;
 use super::server;
 use crate::disk::DiskLocation;
 use crate::disk::nbd::QemuNbd;
-use crate::storage::layout::{FirmwareState, RestoredDisk};
+use crate::storage::layout::{FirmwareState, RestoredDisk, VmFiles};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Short, because a guest may be waiting for its data.
@@ -43,7 +44,9 @@ pub(super) fn run(job: &JobContext, throttle: &Throttle) {
         let _ = files.install_restore(vm);
         let is_unchanged = files.committed_restore(vm).is_ok_and(|it| it != Some(job.restore.id));
         let may_end = match job.restore.purpose {
-            RestorePurpose::InPlace | RestorePurpose::NewVm => is_unchanged,
+            RestorePurpose::InPlace | RestorePurpose::NewVm | RestorePurpose::MissingDisks => {
+                is_unchanged
+            }
             RestorePurpose::Recovery => false,
             RestorePurpose::BootTest(_) => true,
         };
@@ -72,8 +75,11 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
             chosen => chosen.iter().any(|name| name.as_str() == disk.name),
         });
         check_replaceable(&disks)?;
-        let firmware = restore.disks.is_empty().then(|| read_firmware(&repository, &manifest));
-        let firmware = firmware.transpose()?;
+        let firmware = match restore.purpose {
+            _ if restore.disks.is_empty() => Some(read_firmware(&repository, &manifest)?),
+            RestorePurpose::MissingDisks => complete_firmware(files, &vm, &repository, &manifest)?,
+            _ => None,
+        };
         stage(job, &repository, &manifest, &disks)?;
         check_replaceable(&disks)?;
         check_not_cancelled(job)?;
@@ -137,6 +143,24 @@ fn read_firmware(repository: &Repository, manifest: &Manifest) -> RestoreResult<
         is_saved.then(|| repository.attachment(manifest, name)).transpose()
     };
     Ok(FirmwareState { nvram: read(NVRAM_ATTACHMENT)?, tpm: read(TPM_ATTACHMENT)? })
+}
+
+/// Adds to the VM's firmware state the parts that its host has lost. `None` if there are none.
+fn complete_firmware(
+    files: &VmFiles,
+    vm: &DesiredVm,
+    repository: &Repository,
+    manifest: &Manifest,
+) -> RestoreResult<Option<FirmwareState>> {
+    let (own, saved) = (files.firmware(vm.id)?, read_firmware(repository, manifest)?);
+    // Variables without Secure Boot keys would let the firmware boot unsigned code.
+    let is_safe = !vm.spec.platform().secure_boot
+        || BackupMetadata::from_bytes(&manifest.metadata)
+            .is_ok_and(|it| it.spec.platform().secure_boot);
+    let nvram = saved.nvram.filter(|_| own.nvram.is_none() && is_safe);
+    let tpm = saved.tpm.filter(|_| own.tpm.is_none());
+    Ok((nvram.is_some() || tpm.is_some())
+        .then(|| FirmwareState { nvram: own.nvram.or(nvram), tpm: own.tpm.or(tpm) }))
 }
 
 /// Writes the new disks beside the current ones.

@@ -158,7 +158,9 @@ impl Connection {
         // only after it has stopped the guest and reverted some of the disks.
         let saved = disks_of(&xml);
         if let Some(file) = saved.iter().find(|disk| was_detached(disk, name, &spec.disks)) {
-            let why = format!("part of the snapshot is in a disk that was detached since: {file}");
+            let why = format!(
+                "part of the snapshot is in a disk that was lost or detached since: {file}"
+            );
             return Err(CallError::Refused(why));
         }
         // If a disk has a dirty bitmap, libvirt 9.0 and 11.3 stop the guest, revert some of the

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::vm::DataDisk;
+use novacron_protocol::vm::{DataDisk, DiskOrigin};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
-use super::{DISK, ROOT, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
+use super::{DISK, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
 use crate::backend::{CachedImage, PoolDisk, PoolKey};
 use crate::disk::{StorageError, StorageResult};
 use crate::storage::images::ImageStore;
@@ -158,19 +158,41 @@ impl VmFiles {
 
     /// Fails for good if the VM once had the disk `missing`.
     pub(super) fn check_not_lost(&self, vm: &DesiredVm, missing: &PoolDisk) -> StorageResult<()> {
+        if self.is_lost(vm, missing)? { Err(lost_disk(missing)) } else { Ok(()) }
+    }
+
+    fn is_lost(&self, vm: &DesiredVm, missing: &PoolDisk) -> StorageResult<bool> {
         let existed =
             (missing.name.is_none() && vm.disks_created) || self.had_disk(vm.id, missing)?;
-        if existed && !is_incoming(vm) { Err(lost_disk(vm, missing)) } else { Ok(()) }
+        Ok(existed && !is_incoming(vm) && vm.origin != DiskOrigin::Recreated)
     }
 
     /// Fails if any disk that the VM once had is missing.
     pub(crate) fn check_no_disk_lost(&self, vm: &DesiredVm) -> StorageResult<()> {
+        self.missing_disks(vm)?.first().map_or(Ok(()), |first| Err(lost_disk(first)))
+    }
+
+    /// Lists the disks that the VM once had, and that their available pools no longer hold.
+    pub(crate) fn missing_disks(&self, vm: &DesiredVm) -> StorageResult<Vec<PoolDisk>> {
+        self.register_pools(vm)?;
+        let mut missing = Vec::new();
         for stored in self.disks(vm)? {
-            if !stored.exists()? {
-                self.check_not_lost(vm, &stored)?;
+            // The target of a link may be on a file system that is not mounted yet.
+            if stored.exists()? || is_link(&stored) || !self.is_lost(vm, &stored)? {
+                continue;
+            }
+            let data = vm.spec.disks.iter().find(|data| is_stored_as(data, &stored));
+            if !data.map_or(Ok(false), |data| self.has_volume_for(data))? {
+                missing.push(stored);
             }
         }
-        Ok(())
+        Ok(missing)
+    }
+
+    /// Whether `data` names a volume that has yet to be attached.
+    fn has_volume_for(&self, data: &DataDisk) -> StorageResult<bool> {
+        let Some(volume) = data.volume else { return Ok(false) };
+        Ok(self.volumes.find_in(data.pool.as_ref(), volume)?.is_some())
     }
 
     /// Whether this host has a record that the disk `stored` of `vm` existed.
@@ -197,8 +219,10 @@ impl VmFiles {
         // A migration brings the data of an attached volume, and needs an empty disk to write to.
         match data.volume.filter(|_| !is_incoming(vm)) {
             _ if exists => {}
-            Some(volume) => self.volumes.attach(volume, &stored)?,
-            None => {
+            Some(volume) if vm.origin != DiskOrigin::Recreated || self.has_volume_for(data)? => {
+                self.volumes.attach(volume, &stored)?;
+            }
+            _ => {
                 self.check_not_lost(vm, &stored)?;
                 stored.create_for_guest(None, data.size)?;
             }
@@ -241,7 +265,7 @@ impl VmFiles {
         for CopyPlan { from, .. } in &copies {
             if !from.exists()? {
                 if self.had_disk(source, from)? {
-                    return Err(lost_disk(vm, from));
+                    return Err(lost_disk(from));
                 }
                 let text =
                     format!("cannot clone: the source VM has no disk {} yet", from.location());
@@ -314,12 +338,10 @@ pub(super) fn is_link(stored: &PoolDisk) -> bool {
 
 /// Explains the ways to recover a disk. An empty one in its place would overwrite the replica, and
 /// displace the backups.
-fn lost_disk(vm: &DesiredVm, missing: &PoolDisk) -> StorageError {
-    let name = missing.name.as_ref().map_or(ROOT, Name::as_str);
-    let replica = vm.spec.replicate.map_or("", |_| "start the VM from its replica, ");
+pub(crate) fn lost_disk(missing: &PoolDisk) -> StorageError {
     StorageError::Refused(format!(
-        "disk {name} is missing from {}; put it back, {replica}or restore a backup (see \"A disk \
-         is missing\" in the runbook)",
+        "disk {} is missing from {}; put it back, or see `novacron vm recover --help`",
+        missing.name_or_root(),
         missing.location()
     ))
 }

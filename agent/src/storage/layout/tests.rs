@@ -270,7 +270,7 @@ fn lost_root_disk_is_not_recreated() {
     fs::write(vms.of(vm.id).join("definition"), "").unwrap();
     make(&vm).unwrap();
     fs::remove_file(vms.of(vm.id).join(DISK)).unwrap();
-    assert!(make(&vm).unwrap_err().to_string().contains("start the VM from its replica"));
+    assert!(make(&vm).unwrap_err().to_string().contains("novacron vm recover"));
     vm.spec.replicate = None;
     assert!(make(&vm).unwrap_err().to_string().contains("disk root is missing"));
 }

@@ -21,6 +21,7 @@ use crate::resources::operation::{
     OperationKey, OperationKind, OperationProgress, OperationSpec, OperationStatus,
     OperationSubject,
 };
+use crate::resources::vm::StoredVmStatus;
 use crate::store::{Manifest, default_project};
 
 pub use self::step::{CancelEffect, OperationStep};
@@ -259,6 +260,10 @@ impl Transaction<'_> {
                     }
                     (OperationKind::MoveDisks, OperationSubject::Vm(vm)) => {
                         self.cancel_disk_move(vm);
+                    }
+                    (OperationKind::RecoverVm, OperationSubject::Vm(vm)) => {
+                        self.update_vm(vm, StoredVmStatus::withdraw_recreation);
+                        self.touch(vm);
                     }
                     (_, OperationSubject::Backup(backup)) => self.expire_backup(backup, &reason),
                     (OperationKind::TestBackup, OperationSubject::Vm(vm)) => {

@@ -4,6 +4,7 @@ mod adopt;
 mod clone;
 mod disk_move;
 mod migration;
+mod missing_disks;
 mod network;
 mod pin;
 mod rename;

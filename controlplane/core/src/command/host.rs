@@ -67,6 +67,8 @@ pub enum HostCommand {
     ResyncPools { host: HostId, held: Vec<DesiredPool> },
     /// Chooses the secret that a cloud host's agent receives, or withdraws it.
     SetCredentials { host: HostId, secret: Option<SecretRef> },
+    /// Lets the VMs of a reinstalled or new machine take the disks that it lacks from their newest copies.
+    Replace { host: HostId },
 }
 
 impl HostCommand {
@@ -87,6 +89,7 @@ impl HostCommand {
             | Self::FailOver { .. }
             | Self::ConfirmDown { .. }
             | Self::RemoveLost { .. }
+            | Self::Replace { .. }
             | Self::Adopt { .. }
             | Self::ResyncPools { .. }
             | Self::ResyncReplicas { .. }

@@ -2,6 +2,7 @@
 
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::storage::disk_move::MoveDisks;
+use novacron_protocol::storage::missing::DiskSource;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{ConsoleKind, LocalOverride, VmSpec};
 use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, VmId};
@@ -66,6 +67,13 @@ pub enum VmCommand {
     TestBackup(BootTestRequest),
     /// Moves a VM's disks to another pool on its host.
     MoveDisks { vm: VmId, request: MoveDisks, operation: OperationId, expected: Option<LogIndex> },
+    /// Replaces a VM's missing disks. The leader gives no `operation`, and the id is then derived.
+    Recover {
+        vm: VmId,
+        from: DiskSource,
+        operation: Option<OperationId>,
+        expected: Option<LogIndex>,
+    },
 }
 
 impl VmCommand {
@@ -97,6 +105,7 @@ impl VmCommand {
             | Self::RestartPreempted { .. }
             | Self::Migrate { .. }
             | Self::MoveDisks { .. }
+            | Self::Recover { .. }
             | Self::Place { .. }
             | Self::PlaceReplica { .. }
             | Self::AdoptOverride { .. }

@@ -4,6 +4,7 @@ use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::group::InstanceHealth;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::network::NetworkSpec;
+use novacron_protocol::storage::missing::name_disks;
 use novacron_protocol::vm::{TargetState, VmState, VmStatus};
 use novacron_protocol::{Millis, UtcTime};
 
@@ -76,11 +77,18 @@ pub(super) fn stray_instances(_: &Survey<'_>, host: &Host) -> Option<String> {
 pub(super) fn vm_failed(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
     let observed = survey.state.observed(vm);
     match (vm.display_status(&observed), observed) {
-        (VmStatus::Failed, ObservedState::Known { reason, .. }) => {
+        (VmStatus::Failed, ObservedState::Known { reason, .. })
+            if vm.missing_disks().is_empty() =>
+        {
             Some(format!("{vm} has failed: {reason}"))
         }
         _ => None,
     }
+}
+
+pub(super) fn vm_disks_missing(_: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let disks = vm.missing_disks();
+    (!disks.is_empty()).then(|| format!("{vm} cannot start: its host lacks {}", name_disks(disks)))
 }
 
 pub(super) fn vm_unplaced(survey: &Survey<'_>, vm: &Vm) -> Option<String> {

@@ -18,6 +18,7 @@ use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 use crate::command::{
     ClusterCommand, Command, FederationCommand, HostCommand, OperationCommand, VmCommand,
 };
+use crate::constraints::missing_disks;
 use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
 use crate::controllers::locked_keys::LockedKeys;
@@ -27,15 +28,15 @@ use crate::controllers::replica::ReplicaPlacer;
 use crate::forecast::Forecasts;
 use crate::resources::federation::reservation::ReservationCommand;
 use crate::resources::host::{Host, HostKey, HostSpec};
-use crate::resources::vm::VmReport;
+use crate::resources::vm::{VmKey, VmReport};
 use crate::scheduler::drain::{self, DrainStep};
 use crate::scheduler::failover;
 use crate::state::State;
 use crate::store::Store;
 
-/// Maximum number of VM reports in one `Observe` command. A report has up to three strings of 1,024
+/// Maximum number of VM reports in one `Observe` command. A report has up to four texts of 1,024
 /// bytes, so a command takes about 200 kB, below the command size limit.
-const OBSERVATIONS_PER_COMMAND: usize = 64;
+const OBSERVATIONS_PER_COMMAND: usize = 48;
 /// Maximum number of replica reports in one `ObserveReplicas` command. Bounds the command's size,
 /// because each report may include a 512-byte error message.
 const REPLICAS_PER_COMMAND: usize = 256;
@@ -194,6 +195,7 @@ impl FleetController {
         commands.extend(self.vm_placer.placements(now, &mut plan, &self.locked_keys, &withheld));
         commands.extend(self.preemption.reconcile(now, &plan, &self.locked_keys, &withheld));
         commands.extend(self.replica_placer.placements(now, &mut plan));
+        commands.extend(disk_recoveries(state));
         commands.extend(drains(state, at, &withheld));
         commands.extend(expiries(state, at));
         if state.late_reservations(at).next().is_some() {
@@ -417,6 +419,15 @@ fn drains(state: &State, at: Timestamp, withheld: &BTreeSet<HostId>) -> Vec<Comm
         }
     }
     commands
+}
+
+/// Returns commands that give the VMs of replaced hosts their missing disks.
+fn disk_recoveries(state: &State) -> impl Iterator<Item = Command> {
+    state.resources.vms.with_key(&VmKey::RecoversDisks).filter_map(|vm| {
+        let (from, expected) =
+            (missing_disks::obvious_source(state, vm)?, Some(vm.meta.generation));
+        Some(VmCommand::Recover { vm: vm.meta.id, from, operation: None, expected }.into())
+    })
 }
 
 fn expiries(state: &State, at: Timestamp) -> Option<Command> {

@@ -157,6 +157,9 @@ pub enum EventKind {
     /// An existing host joined again with a new key.
     #[strum(to_string = "host.rejoined")]
     HostRejoined,
+    /// An admin announced that another machine, or a new installation, takes the host's place.
+    #[strum(to_string = "host.replaced")]
+    HostReplaced,
     /// A host replaced an expired certificate, or one from a retired CA, by proving that it holds
     /// the key.
     #[strum(to_string = "host.reenrolled")]
@@ -319,6 +322,9 @@ pub enum EventKind {
     /// A host kept the disks of an old copy or an unused replica of a VM.
     #[strum(to_string = "vm.disks-kept")]
     VmDisksKept,
+    /// A VM's missing disks are being replaced from a replica or backup, or with empty ones.
+    #[strum(to_string = "vm.recovering")]
+    VmRecovering,
     /// A VM is being stopped to make room for one of higher priority.
     #[strum(to_string = "vm.preempted")]
     VmPreempted,

@@ -204,6 +204,7 @@ pub enum OperationKind {
     SyncReplicas,
     TestFailover,
     MoveVolume,
+    RecoverVm,
 }
 
 /// Status of an operation, in lifecycle order.

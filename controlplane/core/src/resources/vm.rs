@@ -87,6 +87,10 @@ impl Spec for VmSpec {
         .chain(vm.status.claim.map(|claim| VmKey::Claim(claim.plan)))
         .chain(vm.spec.rpo.map(|_| VmKey::HasRpo))
         .chain(
+            (vm.status.recovers_disks && !vm.missing_disks().is_empty())
+                .then_some(VmKey::RecoversDisks),
+        )
+        .chain(
             (vm.spec.placement.preempt && vm.status.host.is_none())
                 .then_some(VmKey::PendingPreemptor),
         )
@@ -153,6 +157,8 @@ pub enum VmKey {
     Claim(ObjectId),
     /// Indexes unfinished clones by their source.
     CloneOf(VmId),
+    /// Indexes VMs that lack disks after their host was replaced.
+    RecoversDisks,
 }
 
 impl VmKey {
@@ -263,6 +269,10 @@ pub struct StoredVmStatus {
     /// See [`DesiredVm::disks_created`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disks_created: bool,
+    /// Whether the VM's host is being replaced, so that missing disks come from their newest copy
+    /// without another request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub recovers_disks: bool,
     /// The restore in progress. It is set exactly if `origin` is `Backup`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<DesiredRestore>>,
@@ -320,6 +330,14 @@ impl StoredVmStatus {
         });
     }
 
+    /// Takes back the order to create missing disks again. On another machine, it would apply to
+    /// disks that the user has not given up.
+    pub(crate) fn withdraw_recreation(&mut self) {
+        if self.origin == DiskOrigin::Recreated {
+            self.origin = DiskOrigin::Image;
+        }
+    }
+
     pub(crate) fn add_former_host(&mut self, host: HostId) {
         self.former_hosts.retain(|former| *former != host);
         self.former_hosts.push(host);
@@ -362,6 +380,7 @@ impl Default for StoredVmStatus {
             rollbacks: 0,
             origin: DiskOrigin::Image,
             disks_created: false,
+            recovers_disks: false,
             restore: None,
             keeps_disks: false,
             is_stale_copy: false,
@@ -394,6 +413,8 @@ pub struct VmReport {
     pub addresses: Vec<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<ObservedRestore>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_disks: Vec<Name>,
 }
 
 impl VmReport {
@@ -412,6 +433,7 @@ impl VmReport {
             has_snapshots,
             addresses: report.addresses.clone(),
             restore: report.restore.clone(),
+            missing_disks: report.missing_disks.clone(),
         }
     }
 }
@@ -485,13 +507,25 @@ impl Vm {
         self.status.restore.as_ref().is_some_and(|restore| match restore.purpose {
             RestorePurpose::InPlace | RestorePurpose::NewVm => restore.live,
             RestorePurpose::Recovery => true,
-            RestorePurpose::BootTest(_) => false,
+            RestorePurpose::BootTest(_) | RestorePurpose::MissingDisks => false,
         })
     }
 
     /// Whether the agent reported the VM as failed.
     pub(crate) fn has_failed(&self) -> bool {
         self.status.seen.as_ref().is_some_and(|seen| seen.state == VmState::Failed)
+    }
+
+    /// The disks that the VM's host lacks, according to a report on the latest request.
+    pub fn missing_disks(&self) -> &[Name] {
+        let current = self.status.seen.as_ref().filter(|it| it.revision == self.status.revision);
+        current.map_or(&[], |seen| &seen.missing_disks)
+    }
+
+    /// Whether the VM has no disks besides the missing ones.
+    pub(crate) fn misses_all_disks(&self) -> bool {
+        let has_root = self.status.boot.as_ref().and_then(ImageBoot::disk).is_some();
+        self.missing_disks().len() == self.spec.disks.len() + usize::from(has_root)
     }
 
     /// Whether the running guest's hardware differs from the spec.
@@ -559,7 +593,10 @@ impl Vm {
     pub fn source(&self) -> Option<VmId> {
         match self.status.origin {
             DiskOrigin::Vm(source) => Some(source),
-            DiskOrigin::Image | DiskOrigin::Replica | DiskOrigin::Backup => None,
+            DiskOrigin::Image
+            | DiskOrigin::Replica
+            | DiskOrigin::Backup
+            | DiskOrigin::Recreated => None,
         }
     }
 

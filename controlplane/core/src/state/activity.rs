@@ -110,7 +110,10 @@ impl State {
                 "is being restored from a backup; wait for the end",
             ),
             A::ReceivingDisks => when(
-                matches!(vm.status.origin, DiskOrigin::Vm(_) | DiskOrigin::Replica),
+                matches!(
+                    vm.status.origin,
+                    DiskOrigin::Vm(_) | DiskOrigin::Replica | DiskOrigin::Recreated
+                ),
                 "is still receiving its disks",
             ),
             A::BeingCloned => Some(format!(

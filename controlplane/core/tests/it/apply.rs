@@ -11,6 +11,7 @@ mod host_choice;
 mod keys;
 mod logins;
 mod lost_hosts;
+mod missing_disks;
 mod mixed_hosts;
 mod names;
 mod networks;

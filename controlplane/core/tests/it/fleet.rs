@@ -9,7 +9,7 @@ use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Command, Envelope, constraints};
 use novacron_protocol::host::{Connectivity, HostNetworks, HostSummary, HypervisorHealth};
 use novacron_protocol::identity::secret::Sealed;
-use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::limits::{DISKS_MAX, NAME_LEN_MAX, TEXT_LEN_MAX};
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{HaPolicy, Nic, VmState, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
@@ -210,6 +210,7 @@ fn largest_reports_fit_into_commands() {
     let seen = lab.state.vms_on(host(1)).map(|vm| ObservedVm {
         reason: text.clone(),
         action_failure: text.clone(),
+        missing_disks: vec![fixture::name(&text[..NAME_LEN_MAX]); DISKS_MAX + 1],
         migration_outcome: Some(MigrationOutcome::Aborted { attempt: 1, reason: text.clone() }),
         ..ObservedVm::new(vm.meta.id, vm.status.revision, VmState::Failed)
     });

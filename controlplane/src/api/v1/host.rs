@@ -24,6 +24,7 @@ pub(super) fn group() -> RouteGroup {
         .with([crud::list::<HostSpec>(), crud::get::<HostSpec>(), crud::update::<HostSpec>()])
         .with(routes![delete].map(Route::conditional))
         .with(routes![cordon, uncordon, confirm_down, drain::drain, cloud::set_credentials])
+        .with(routes![replace])
         .with(routes![domain::list])
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }
@@ -85,6 +86,17 @@ async fn confirm_down(ctx: RequestContext, Json(request): Json<ConfirmDown>) -> 
     };
     let change =
         ctx.change_target::<HostSpec>(|host| HostCommand::ConfirmDown { host, vms }.into()).await?;
+    respond_with_target::<HostSpec>(&ctx, &change.state)
+}
+
+/// Announce that a reinstalled or new machine takes a host's place.
+///
+/// The machine joins with a token for this host. Each VM whose disks it lacks then recovers from its
+/// newest replica or backup. A VM without one waits.
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/replace",
+    responses((status = 200, description = "The host", body = HostView)))]
+async fn replace(ctx: RequestContext) -> ApiResult {
+    let change = ctx.change_target::<HostSpec>(|host| HostCommand::Replace { host }.into()).await?;
     respond_with_target::<HostSpec>(&ctx, &change.state)
 }
 

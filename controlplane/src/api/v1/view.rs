@@ -13,7 +13,7 @@ use novacron_api::resource::ResourceMeta;
 use novacron_api::vm::{ObservedView, ReplicaView, VmView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::apply::CancelEffect;
-use novacron_controlplane_core::constraints::dedicated;
+use novacron_controlplane_core::constraints::{dedicated, missing_disks};
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_controlplane_core::resources::event::Event;
@@ -60,6 +60,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         dedicated: vm.status.host.and_then(|host| vm.assignment_on(host)).cloned(),
         preempted: vm.status.preemption.is_some(),
         restore: state.restore_progress(vm),
+        missing_disks: missing_disks::survey(state, vm),
         host: host.map(host_ref),
         on_cloud_host: host.is_some_and(|host| host.cloud().is_some()),
         state: vm.display_status(&observed),

@@ -46,6 +46,7 @@ pub(super) fn group() -> RouteGroup {
         rename,
         platform::repin,
         action::delete,
+        action::recover,
         clone,
         migration::start,
         migration::resolve,

@@ -15,25 +15,33 @@ const COMMANDS = {
 };
 const SERVICES = { host: "novacron-agent", member: "novacron-controlplane" };
 
-function JoinDialog({ role, onClose }: { role: JoinRole; onClose: () => void }) {
+type JoinProps = { kind: JoinRole; host?: Schema<"HostView">; onClose: () => void };
+
+/** Creates a join command. With `host`, the machine takes that host's place. */
+export function JoinDialog({ kind: role, host, onClose }: JoinProps) {
+  const title = host ? `Replace ${host.name}` : `Add ${role}`;
   const [uses, setUses] = useState(1);
   const [hours, setHours] = useState(1);
   const [created, setCreated] = useState<Schema<"TokenCreated">>();
   async function create() {
+    if (host) await unwrap(api.POST("/api/v1/hosts/{host}/replace", { params: { path: { host: host.id } } }));
     setCreated(
-      await unwrap(api.POST("/api/v1/tokens", { body: { role, uses, ttl_ms: hours * 3_600_000 } })),
+      await unwrap(api.POST("/api/v1/tokens", { body: { role, uses, host: host?.id, ttl_ms: hours * 3_600_000 } })),
     );
   }
   if (!created) {
     return (
       <FormDialog
-        title={`Add ${role}`}
+        title={title}
         submitLabel="Create join command"
         keepOpen
         onSubmit={create}
         onClose={onClose}
       >
-        {role === "host" && (
+        {host && (
+          <p>Each VM whose disks the machine lacks starts from its newest replica or backup. Make sure that the old machine stays off.</p>
+        )}
+        {role === "host" && !host && (
           <NumberField
             label="Number of hosts"
             name="/uses"
@@ -57,7 +65,7 @@ function JoinDialog({ role, onClose }: { role: JoinRole; onClose: () => void }) 
   }
   return (
     <Dialog
-      title={`Add ${role}`}
+      title={title}
       wide
       onClose={onClose}
       footer={<Button onClick={onClose}>Done</Button>}
@@ -91,7 +99,7 @@ export function JoinButton({ kind }: { kind: JoinRole }) {
       >
         Add {kind}
       </Button>
-      {open && <JoinDialog role={kind} onClose={() => setOpen(false)} />}
+      {open && <JoinDialog kind={kind} onClose={() => setOpen(false)} />}
     </>
   );
 }

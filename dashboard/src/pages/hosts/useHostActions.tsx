@@ -11,6 +11,7 @@ import {
   type HostDialogProps,
   RemoveDialog,
 } from "./dialogs";
+import { JoinDialog } from "./JoinButton";
 import { TaintsDialog } from "./taints";
 
 /** Returns a host's actions, most common first, and the open dialog, which the page must render. */
@@ -62,6 +63,13 @@ export function useHostActions() {
         disabledReason: host.cloud
           ? "The instances of a cloud host run without its agent"
           : connected && "The host is connected",
+      },
+      {
+        label: "Replace",
+        needs,
+        danger: true,
+        onSelect: open((props) => <JoinDialog kind="host" {...props} />),
+        disabledReason: host.cloud ? "It is a cloud host" : connected && "The host is connected",
       },
       {
         label: "Remove",

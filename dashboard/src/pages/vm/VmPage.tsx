@@ -24,6 +24,7 @@ import { useVmActions } from "./actions/useVmActions";
 import { DevicesTab } from "./DevicesTab";
 import { EventsTab } from "./EventsTab";
 import { GuestTab } from "./guest/GuestTab";
+import { MissingDisksNotice } from "./MissingDisksNotice";
 import { MigrationCard } from "./migration/MigrationCard";
 import { PlacementTab } from "./PlacementTab";
 import { SnapshotsTab } from "./SnapshotsTab";
@@ -64,6 +65,7 @@ function Notices({ vm }: { vm: Vm }) {
           title={sentenceCase(observed.reason)}
         />
       )}
+      {vm.missing_disks && <MissingDisksNotice vm={vm} missing={vm.missing_disks} />}
       {observed.kind === "unknown" && (
         <Notice tone="warn" title="The VM's state is unknown">
           Its host stopped reporting <Time at={observed.since} />.

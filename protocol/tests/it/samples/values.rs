@@ -287,6 +287,7 @@ pub(super) fn observed(state: VmState, reason: &str) -> ObservedVm {
         migration_outcome: None,
         has_snapshots: true,
         forced_off: true,
+        missing_disks: vec!["root".parse().unwrap()],
         disk_move: None,
         restore: None,
         addresses: vec![[192, 0, 2, 1].into()],

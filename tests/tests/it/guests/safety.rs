@@ -7,13 +7,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use novacron_api::token::TokenCreated;
 use novacron_api::volume::VolumeView;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Plan, agent, process};
+use novacron_tests::lab::{Lab, Plan, agent, process};
 use novacron_tests::wait;
 
 use crate::backups::support::{back_up, backups_of};
@@ -95,13 +96,85 @@ fn reinstalled_host_makes_no_blank_disk_and_the_replica_takes_over() -> Result<(
         })?;
         ensure!(!host.boot_disk(&id).exists());
 
-        host.agent.stop(LIMIT)?;
-        wait_disconnected()?;
-        cli.run_line("host confirm-down h1 --all")?;
-        fleet.wait_state("db", VmStatus::Running, LIMIT)?;
+        ensure!(cli.run_line("vm recover db")?.contains("move to host h2"));
+        cli.run_line("vm recover db --from replica")?;
         cli.run_line("vm stop db --force")?;
         qemu_io("read", &lab.hosts[1].boot_disk(&id))
     })
+}
+
+#[test]
+fn replaced_host_gets_its_vms_back_from_their_newest_copies() -> Result<()> {
+    let plan = Plan { name: "replace".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let (fleet, cli) = (lab.fleet(), lab.cli());
+        let id = |vm| fleet.vm(vm).map(|vm| vm.meta.id.to_string());
+        lab.add_repository()?;
+        fleet.import_disk("sector", &lab.guest)?;
+        cli.run_line("host cordon h2")?;
+        for vm in ["mirrored --replicate 1m", "saved", "scratch"] {
+            cli.run_line(&format!("vm create {vm} --image sector --memory 64MiB --stopped"))?;
+        }
+        back_up(lab, "mirrored")?;
+        for vm in ["mirrored", "saved"] {
+            qemu_io("write", &lab.hosts[0].boot_disk(&id(vm)?))?;
+        }
+        back_up(lab, "saved")?;
+        cli.run_line("host uncordon h2")?;
+        wait::for_true("a replica", LIMIT, || {
+            Ok(fleet.vm("mirrored")?.replica.is_some_and(|it| it.at.is_some()))
+        })?;
+
+        let host = &mut lab.hosts[0];
+        host.agent.stop(LIMIT)?;
+        host.space
+            .shell("virsh list --all --uuid | xargs -n1 virsh undefine --checkpoints-metadata")?;
+        fs::remove_dir_all(host.data())?;
+        wait::for_true("h1 to disconnect", LIMIT, || {
+            Ok(fleet.host("h1")?.connectivity == Connectivity::Disconnected)
+        })?;
+        host.join(&cli.json::<TokenCreated>(&["host", "replace", "h1"])?.text)?;
+        host.agent.start()?;
+        for (vm, host) in [("saved", 0), ("mirrored", 1)] {
+            let disk = lab.hosts[host].boot_disk(&id(vm)?);
+            wait::for_true(vm, LIMIT, || Ok(disk.exists() && fleet.vm(vm)?.operation.is_none()))?;
+            ensure!(fleet.vm(vm)?.state == VmStatus::Stopped);
+            // Replication may have the disk open for a moment.
+            wait::for_true("its data", LIMIT, || qemu_io("read", &disk).map(|()| true))?;
+        }
+
+        wait::for_true("a choice", LIMIT, || Ok(fleet.vm("scratch")?.missing_disks.is_some()))?;
+        ensure_rejected(cli.run_line("vm recover scratch --from backup"), "no complete backup")?;
+        cli.run_line("vm recover scratch --from empty")?;
+        cli.run_line("vm start scratch")?;
+        only_the_missing_disk_is_replaced(lab)
+    })
+}
+
+fn only_the_missing_disk_is_replaced(lab: &Lab) -> Result<()> {
+    let (cli, id) = (lab.cli(), lab.fleet().vm("saved")?.meta.id.to_string());
+    let root = lab.hosts[0].boot_disk(&id);
+    let data = root.with_file_name("data-data.qcow2");
+    cli.run_line("vm disk attach saved data --size 1MiB")?;
+    let nvram = root.with_file_name("nvram.fd");
+    fs::write(&nvram, "boot entries")?;
+    back_up(lab, "saved")?;
+    fs::remove_file(&nvram)?;
+    cli.run_line("vm snapshot create saved before")?;
+    qemu_io("write", &data)?;
+    for from in ["backup", "empty"] {
+        fs::remove_file(&root)?;
+        ensure_rejected(cli.run_line("vm start saved"), "disk root is missing")?;
+        cli.run_line(&format!("vm recover saved --from {from}"))?;
+        cli.run_line("vm stop saved --force")?;
+        ensure!(qemu_io("read", &root).is_ok() == (from == "backup"));
+        // The new root disk lacks the snapshot, so a revert must not take the data disk back.
+        ensure!(cli.run_line("vm snapshot revert saved before").is_err());
+        qemu_io("read", &data)?;
+    }
+    ensure!(fs::read_to_string(nvram)? == "boot entries");
+    ensure!(backups_of(lab, "saved")?[0].protected);
+    cli.run_line("vm snapshot delete saved before").map(drop)
 }
 
 #[test]

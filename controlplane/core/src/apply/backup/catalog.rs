@@ -218,7 +218,7 @@ impl Transaction<'_> {
         self.forget_backup(id);
     }
 
-    fn protect_backup(&mut self, id: ObjectId, protected: bool) -> ApplyResult {
+    pub(crate) fn protect_backup(&mut self, id: ObjectId, protected: bool) -> ApplyResult {
         let backup = self.resources.backups.require(id)?;
         if protected && matches!(backup.state(), BackupState::Failed | BackupState::Deleting) {
             return Err(conflict!("cannot protect {backup}: its state is {}", backup.state()));

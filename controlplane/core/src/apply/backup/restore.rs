@@ -151,6 +151,9 @@ impl Transaction<'_> {
             RestoreStart::Start | RestoreStart::Live => TargetState::Running,
         };
         self.begin_operation(operation, OperationKind::RestoreVm, OperationSubject::Vm(id))?;
+        if !self.is_from_0_2 && self.vm(id).is_some_and(|vm| vm.status.replicas.source_failed) {
+            self.set_replica_aside(id);
+        }
         self.update_vm(id, |status| {
             (status.origin, status.restore) = (DiskOrigin::Backup, Some(restore));
             status.action = None;
@@ -159,6 +162,21 @@ impl Transaction<'_> {
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         self.retarget(id, target, StopMode::Graceful);
         Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Starts filling the missing `disks` of a VM from `backup`. An empty list means all.
+    pub(crate) fn restore_missing(
+        &mut self,
+        id: VmId,
+        backup: &Backup,
+        disks: Vec<Name>,
+        operation: OperationId,
+    ) {
+        let mut restore = restore_of(backup, operation, RestorePurpose::MissingDisks);
+        restore.disks = disks;
+        self.update_vm(id, |status| {
+            (status.origin, status.restore) = (DiskOrigin::Backup, Some(restore));
+        });
     }
 
     /// Checks that the disks of `vm` may be replaced now. Returns the purpose of such a restore.
@@ -359,11 +377,17 @@ impl Transaction<'_> {
         if !matches!(status, OperationStatus::Cancelled { .. }) {
             self.record_restore(id, restore, error.clone());
         }
+        // Hosts replicate nothing during a restore, so the replica remained a choice until now.
+        if restore.purpose == RestorePurpose::MissingDisks && error.is_none() {
+            self.set_replica_aside(id);
+        }
         let target = match (&restore.purpose, error) {
             (RestorePurpose::BootTest(_), _) | (RestorePurpose::NewVm, Some(_)) => {
                 Some(TargetState::Absent)
             }
             (RestorePurpose::InPlace, Some(_)) => Some(TargetState::Stopped),
+            // The VM tries again to start, and so reports which disks it still lacks.
+            (RestorePurpose::MissingDisks, Some(_)) => self.vm(id).map(|vm| vm.status.target),
             (RestorePurpose::Recovery, Some(_)) => return,
             (_, None) => None,
         };

@@ -181,6 +181,7 @@ impl Transaction<'_> {
         let vms = self.vms_on(id).filter(|_| !self.is_from_0_2);
         for vm in Vec::from_iter(vms.map(|vm| vm.meta.id)) {
             self.update_vm(vm, StoredVmStatus::record_created_disks);
+            self.update_vm(vm, StoredVmStatus::withdraw_recreation);
             for host in self.vm(vm).map(Vm::hosts).into_iter().flatten() {
                 self.touch_host(host);
             }

@@ -135,6 +135,8 @@ impl Transaction<'_> {
             vm.status.seen.take().is_some_and(|seen| is_current(seen.defined))
                 && self.are_disks_shared(&vm);
         vm.status.detached.clear();
+        vm.status.recovers_disks = false;
+        vm.status.withdraw_recreation();
         vm.status.held_memory = ByteCount::ZERO;
         if vm.status.replicas.complete().is_some() {
             // Require the VM to start from its disk replica. If that replica later becomes

@@ -160,6 +160,7 @@ fn target_of(command: &Command) -> Option<ResourceId> {
             | V::Migrate { vm, .. }
             | V::Rename { vm, .. }
             | V::Repin { vm, .. }
+            | V::Recover { vm, .. }
             | V::MoveDisks { vm, .. }
             | V::RecordConsole { vm, .. }
             | V::RecordGuestAccess { vm, .. },
@@ -172,6 +173,7 @@ fn target_of(command: &Command) -> Option<ResourceId> {
             | H::Uncordon { host }
             | H::Drain { host, .. }
             | H::EndDrain { host }
+            | H::Replace { host }
             | H::ConfirmDown { host, .. }
             | H::RemoveLost { host },
         ) => Some(ResourceId::Host(*host)),

@@ -63,20 +63,24 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Handles the reported `state` of a VM whose disks are being cloned from another VM or
-    /// recovered from a disk replica.
+    /// Handles the reported `state` of a VM whose disks are being cloned from another VM,
+    /// recovered from a disk replica, or created in place of missing ones.
     ///
     /// That work is complete once the VM reaches its desired power state. If cloning fails, the new
     /// VM is deleted.
     pub(crate) fn observe_disk_origin(&mut self, id: VmId, state: VmState) {
         let is_open = |vm: &&Vm| {
-            matches!(vm.status.origin, DiskOrigin::Vm(_) | DiskOrigin::Replica)
-                && vm.status.target != TargetState::Absent
+            matches!(
+                vm.status.origin,
+                DiskOrigin::Vm(_) | DiskOrigin::Replica | DiskOrigin::Recreated
+            ) && vm.status.target != TargetState::Absent
         };
         let Some(vm) = self.vm(id).filter(is_open) else { return };
+        // The order to create empty disks must not outlive its operation.
+        let is_withdrawn = state == VmState::Failed && vm.status.origin == DiskOrigin::Recreated;
         if state == VmState::Failed && vm.source().is_some() {
             self.abandon_clone(id);
-        } else if vm.status.target.is_met_by(state) {
+        } else if vm.status.target.is_met_by(state) || is_withdrawn {
             let was_replica = vm.status.origin == DiskOrigin::Replica;
             self.update_vm(id, |status| status.origin = DiskOrigin::Image);
             self.touch(id);

@@ -102,6 +102,11 @@ impl Transaction<'_> {
             if is_current && !seen.has_snapshots {
                 status.snapshot_needs.clear();
             }
+            // An agent that finds a stopped domain of an earlier installation has not checked its disks.
+            let is_checked = seen.state != VmState::Stopped || seen.defined > Generation(0);
+            if is_current && is_checked && status.target.is_met_by(seen.state) {
+                status.recovers_disks = false;
+            }
             status.seen = Some(seen);
             status.detached.retain(|(_, at)| !has_released_disks && report.defined < *at);
         });

@@ -25,7 +25,7 @@ pub enum VmActivity {
     Restoring,
     /// A restore lets the guest run meanwhile, or has no earlier disks to fall back to.
     RestoringLive,
-    /// The disks are being made from another VM or from a replica.
+    /// The disks are being made from another VM or a replica, or in place of missing ones.
     ReceivingDisks,
     /// A clone is copying the disks.
     BeingCloned,
@@ -79,6 +79,8 @@ pub enum VmRequest {
     DetachDisk,
     /// A restore of only some disks.
     RestoreSomeDisks,
+    /// The replacement of missing disks.
+    Recover,
     PlaceReplica,
     Preempt,
     Rebalance,
@@ -169,6 +171,8 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
         ReceivingDisks | BeingCloned | CancellingClone | BeingBackedUp | Busy => {
             let conflicts = match request {
                 MigrateToPeer => true,
+                // A backup cannot succeed without the disks.
+                Recover => !matches!(activity, BeingBackedUp | Busy),
                 MoveDisks => !matches!(activity, BeingBackedUp),
                 Migrate | Rebalance => matches!(activity, BeingCloned | CancellingClone | Busy),
                 DetachDisk => matches!(activity, BeingCloned | BeingBackedUp),

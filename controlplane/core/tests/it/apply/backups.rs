@@ -68,7 +68,7 @@ pub(super) fn scheduled(lab: &mut Fixture, repository: u128) -> DesiredBackup {
     DesiredBackup { manifest, repository, origin, parent: None, full: false }
 }
 
-fn metadata(request: &DesiredBackup) -> BackupMetadata {
+pub(super) fn metadata(request: &DesiredBackup) -> BackupMetadata {
     BackupMetadata {
         origin: request.origin.clone(),
         taken_at: request.origin.started_at,

@@ -1,5 +1,7 @@
 //! A sample of each command.
 
+use novacron_protocol::storage::missing::DiskSource;
+
 use super::*;
 
 samples!(commands: Command {
@@ -183,6 +185,9 @@ samples!(commands: Command {
     "restore-as-new": Command::Vm(VmCommand::RestoreAsNew { .. }) => restores::as_new(false),
     "test-backup": Command::Vm(VmCommand::TestBackup(_)) => restores::boot_test(),
     "move-disks": Command::Vm(VmCommand::MoveDisks { .. }) => Command::Vm(VmCommand::MoveDisks { vm: vm(1), request: MoveDisks { pool: None, disk: None }, operation: operation(1), expected: None }),
+    "recover-vm": Command::Vm(VmCommand::Recover { .. }) =>
+        VmCommand::Recover { vm: vm(1), from: DiskSource::Backup, operation: Some(operation(2)), expected: None }.into(),
+    "replace-host": Command::Host(HostCommand::Replace { .. }) => HostCommand::Replace { host: host(1) }.into(),
     "repin": Command::Vm(VmCommand::Repin { .. }) => Command::Vm(VmCommand::Repin { vm: vm(1), expected: None }),
     "record-guest-access": Command::Vm(VmCommand::RecordGuestAccess { .. }) => Command::Vm(VmCommand::RecordGuestAccess {
         vm: vm(1),

@@ -111,6 +111,7 @@ samples!(operation_kinds: OperationKind {
     "sync-replicas": OperationKind::SyncReplicas => OperationKind::SyncReplicas,
     "test-failover": OperationKind::TestFailover => OperationKind::TestFailover,
     "move-volume": OperationKind::MoveVolume => OperationKind::MoveVolume,
+    "recover-vm": OperationKind::RecoverVm => OperationKind::RecoverVm,
 });
 
 samples!(operation_statuses: OperationStatus {
@@ -158,6 +159,8 @@ samples!(event_kinds: EventKind {
     "access.refused": EventKind::AccessRefused => EventKind::AccessRefused,
     "host.reenrolled": EventKind::HostReenrolled => EventKind::HostReenrolled,
     "host.rejoined": EventKind::HostRejoined => EventKind::HostRejoined,
+    "host.replaced": EventKind::HostReplaced => EventKind::HostReplaced,
+    "vm.recovering": EventKind::VmRecovering => EventKind::VmRecovering,
     "member.unreachable": EventKind::MemberUnreachable => EventKind::MemberUnreachable,
     "member.reachable": EventKind::MemberReachable => EventKind::MemberReachable,
     "cluster.leadership-transfer": EventKind::LeadershipTransfer => EventKind::LeadershipTransfer,

@@ -18,6 +18,7 @@ use novacron_protocol::backup::restore::{BootTest, ObservedRestore, RestoreStart
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::storage::disk_move::{DiskMoveOutcome, MoveDisks};
+use novacron_protocol::storage::missing::DiskSource;
 use novacron_protocol::vm::{
     ConsoleKind, DataDisk, LocalOverride, StopMode, TargetState, VmSpec, VmState,
 };
@@ -104,6 +105,7 @@ impl World {
             C::RecordGuestAccess { vm: id, action: "read a file".to_owned() },
             C::Rename { vm: id, name: new.name.clone(), expected },
             C::Repin { vm: id, expected },
+            C::Recover { vm: id, from: DiskSource::Empty, operation: Some(operation), expected },
             C::Preempt { vm: large, host: own, victims: vec![id] },
             C::FinishPreemption { vm: large, host: own },
             C::RestartPreempted { vm: id },
@@ -259,6 +261,7 @@ fn answer(desired: &DesiredVm, fails: bool) -> Option<ObservedVm> {
         restarts: desired.restarts,
         actions: desired.action.as_ref().map_or(0, |action| action.number),
         migration_outcome,
+        missing_disks: Vec::from_iter(fails.then(|| name("data"))),
         disk_move: desired.disk_move.as_ref().map(|wanted| {
             Box::new(DiskMoveOutcome {
                 attempt: wanted.attempt,

@@ -1,15 +1,17 @@
-//! Handlers that change a VM's power state or delete it.
+//! Handlers that change a VM's power state, recover it or delete it.
 
 use axum::http::StatusCode;
-use novacron_api::vm::VmAccepted;
+use novacron_api::vm::{RecoverVm, VmAccepted};
 use novacron_controlplane_core::Outcome;
 use novacron_controlplane_core::command::{VmAction, VmCommand};
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::storage::missing::DiskSource;
 use novacron_protocol::vm::{StopMode, VmSpec};
 use novacron_protocol::wire::local::StopVm;
 
 use crate::api::find;
 use crate::api::http::problem::unexpected_outcome;
-use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json, OptionalJson};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::v1::view;
 
@@ -59,6 +61,22 @@ pub(crate) fn accepted_with(change: &AppliedChange, warnings: Vec<String>) -> Ap
 pub(crate) async fn delete(mut ctx: RequestContext) -> ApiResult {
     let keep_disks = ctx.params.flag("keep_disks")?;
     act(&ctx, VmAction::Delete { keep_disks }).await
+}
+
+/// Replace a VM's missing disks from its replica or its latest backup, or with empty disks.
+///
+/// The VM's `missing_disks` lists the choices. A backup also needs the permission `connect backups`.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/recover",
+    request_body(content = RecoverVm, example = json!({"from": "backup"})),
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn recover(ctx: RequestContext, Json(request): Json<RecoverVm>) -> ApiResult {
+    let (from, operation, expected) = (request.from, Some(ctx.new_operation()), ctx.expected);
+    if from == DiskSource::Backup {
+        let state = ctx.read_latest().await?.state;
+        ctx.caller.require(&state, Verb::Connect, AccessKind::Backups, Some(ctx.project()))?;
+    }
+    let command = |vm| VmCommand::Recover { vm, from, operation, expected }.into();
+    accepted(&ctx.change_target::<VmSpec>(command).await?)
 }
 
 /// Start a VM.

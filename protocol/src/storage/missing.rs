@@ -1,0 +1,46 @@
+//! Disks that a VM once had and that its host no longer finds, and what can replace them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Name, UtcTime};
+
+/// What takes the place of a VM's missing disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub enum DiskSource {
+    /// The VM moves to its replica's host, and all its disks return to the replica's time.
+    Replica,
+    /// The latest complete backup replaces the missing disks. The others stay as they are.
+    Backup,
+    /// The missing disks are created as for a new VM: from the image, or without content.
+    Empty,
+}
+
+/// The disks for which a VM is waiting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct MissingDisks {
+    /// `root`, or the names of data disks.
+    pub disks: Vec<Name>,
+    /// The ways to go on, with the newest data first.
+    pub options: Vec<DiskRecoveryOption>,
+}
+
+/// One way to replace missing disks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct DiskRecoveryOption {
+    pub from: DiskSource,
+    /// The instant that the copy reflects; `null` for empty disks.
+    pub at: Option<UtcTime>,
+    /// What would happen, such as `restore disk root from backup db-20260301-020000`.
+    pub effect: String,
+    /// Why that is not possible now.
+    pub obstacle: Option<String>,
+}
+
+/// Names one or more disks in a message, as in `disk root` or `disks root, data`.
+pub fn name_disks(disks: &[Name]) -> String {
+    let names = Vec::from_iter(disks.iter().map(Name::as_str)).join(", ");
+    format!("{} {names}", if disks.len() == 1 { "disk" } else { "disks" })
+}
