@@ -319,7 +319,7 @@ impl Transaction<'_> {
         }
     }
 
-    fn open_operation_count(&self) -> usize {
+    pub(crate) fn open_operation_count(&self) -> usize {
         self.resources.operations.ids_with_key(&OperationKey::Open).len()
     }
 }

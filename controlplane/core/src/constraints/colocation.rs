@@ -1,14 +1,14 @@
-//! Failover and replication of VMs with hard affinity and anti-affinity rules.
+//! Failover, drains and replication of VMs with hard affinity and anti-affinity rules.
 //!
 //! No VM can leave a host on its own if a hard rule ties it to another VM there. Such VMs therefore
-//! fail over in one command, to one host, or not at all.
+//! fail over, or begin the migrations of a drain, in one command, to one host, or not at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::HostId;
 use novacron_protocol::scheduling::rules::{FailureDomain, RuleKind};
 
-use super::filter::reasons_against;
+use super::filter::{reasons_against, reasons_against_move};
 use super::rules::related;
 use crate::resources::host::Host;
 use crate::resources::vm::Vm;
@@ -50,10 +50,7 @@ pub(crate) fn first_fit(
     vms: &[Vm],
     hosts: impl IntoIterator<Item = HostId>,
 ) -> Option<HostId> {
-    let mut vacated = state.clone();
-    for vm in vms {
-        vacated.resources.vms.modify(vm.meta.id, state.applied, |_, status| status.host = None);
-    }
+    let vacated = without(state, vms);
     hosts.into_iter().find(|&id| {
         let mut trial = vacated.clone();
         vms.iter().all(|vm| {
@@ -64,6 +61,37 @@ pub(crate) fn first_fit(
             fits
         })
     })
+}
+
+/// Returns the first of `hosts` to which all `vms` can migrate at the same time.
+pub(crate) fn first_destination(
+    state: &State,
+    vms: &[Vm],
+    hosts: impl IntoIterator<Item = HostId>,
+) -> Option<HostId> {
+    let vacated = without(state, vms);
+    hosts.into_iter().find(|&id| {
+        let mut trial = vacated.clone();
+        vms.iter().all(|vm| {
+            let fits =
+                trial.host(id).is_some_and(|it| reasons_against_move(&trial, vm, it).is_empty());
+            trial.assume_placed(vm.meta.id, id);
+            // Unlike a failover, a migration frees the space of a replica only when it ends.
+            if let Some(replica) = vm.status.replicas.on(id) {
+                trial.reserve(id, &replica.usage());
+            }
+            fits
+        })
+    })
+}
+
+/// Returns a copy of `state` in which `vms` count for no placement rule.
+pub(crate) fn without(state: &State, vms: &[Vm]) -> State {
+    let mut vacated = state.clone();
+    for vm in vms {
+        vacated.resources.vms.modify(vm.meta.id, state.applied, |_, status| status.host = None);
+    }
+    vacated
 }
 
 /// Returns a test for the hosts on which the hard rules would let `vm` start from a replica.

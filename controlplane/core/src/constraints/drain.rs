@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use novacron_protocol::{Digest, HostId, OperationId, Timestamp};
 use uuid::Builder;
 
+use super::colocation;
 use super::filter::reasons_against_move_with;
 use super::rules::RuleSet;
 use crate::resources::host::{Drain, Host};
@@ -43,8 +44,14 @@ pub(crate) fn in_order<'a>(state: &'a State, host: &Host) -> Vec<&'a Vm> {
     vms
 }
 
-/// Returns the result of a drain that cannot go on. The error says why VMs remain.
-pub(crate) fn result(state: &State, host: &Host, drain: &Drain) -> Option<Result<(), String>> {
+/// Returns the result of a drain that cannot go on. The error says why VMs remain. Release 0.2.0
+/// moved no VMs `together`.
+pub(crate) fn result(
+    state: &State,
+    host: &Host,
+    drain: &Drain,
+    together: bool,
+) -> Option<Result<(), String>> {
     if leaving(state, host).next().is_some() {
         return None;
     }
@@ -53,7 +60,8 @@ pub(crate) fn result(state: &State, host: &Host, drain: &Drain) -> Option<Result
     }
     let mut stay = Vec::new();
     for vm in in_order(state, host) {
-        let reason = match blocker(state, vm, host) {
+        let action = together.then(|| joint_action(state, vm, host, |_| None)).flatten();
+        let reason = match blocker(state, vm, host).or(action) {
             Some(DrainAction::Blocked(reason)) => reason,
             None if !has_destination(state, vm) => why_nowhere(state, vm),
             _ => return None,
@@ -66,6 +74,34 @@ pub(crate) fn result(state: &State, host: &Host, drain: &Drain) -> Option<Result
     Some(match len {
         0 => Ok(()),
         _ => Err(format!("{len} VM(s) cannot migrate: {}", stay.join("; "))),
+    })
+}
+
+/// Returns the common action for `vm` and the VMs that must share its host, if there are any.
+/// `prefer` names the best destination in a state without those VMs.
+pub(crate) fn joint_action(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    prefer: impl FnOnce(&State) -> Option<HostId>,
+) -> Option<DrainAction> {
+    let vms = Some(colocation::colocated(state, vm)).filter(|vms| vms.len() > 1)?;
+    for other in &vms {
+        let tied = |reason| format!("a hard affinity ties it to {other}: {reason}");
+        match blocker(state, other, host) {
+            Some(DrainAction::Wait(reason)) => return Some(DrainAction::Wait(tied(reason))),
+            Some(DrainAction::Blocked(reason)) => return Some(DrainAction::Blocked(tied(reason))),
+            Some(DrainAction::Migrate(_)) | None => {}
+        }
+    }
+    let preferred = prefer(&colocation::without(state, &vms));
+    let hosts = preferred.into_iter().chain(state.hosts().map(|host| host.meta.id));
+    Some(match colocation::first_destination(state, &vms, hosts) {
+        Some(to) => DrainAction::Migrate(to),
+        None => DrainAction::Blocked(format!(
+            "no host can take all {} VMs that a hard affinity ties together",
+            vms.len()
+        )),
     })
 }
 

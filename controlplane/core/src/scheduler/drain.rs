@@ -6,13 +6,17 @@
 //!
 //! The dry run ([`plan`]) and the real drain ([`next`]) share their logic.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::vm::OnHostShutdown;
 use novacron_protocol::{HostId, VmId};
 
+use crate::constraints::colocation::colocated;
 pub use crate::constraints::drain::{DrainAction, operation_id};
-use crate::constraints::drain::{blocker, host_tag, in_order, leaving, result, why_nowhere};
+use crate::constraints::drain::{
+    blocker, host_tag, in_order, joint_action, leaving, result, why_nowhere,
+};
 use crate::resources::host::{Drain, Host};
 use crate::resources::operation::{Operation, OperationStatus};
 use crate::resources::vm::Vm;
@@ -41,23 +45,29 @@ const OPERATIONS_SCANNED: usize = 256;
 /// Plans an action for each VM on `host`, in migration order. Each chosen destination reduces the
 /// capacity available to later VMs.
 pub fn plan<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = (&'a Vm, DrainAction)> {
-    let mut planned = state.clone();
+    let (mut planned, mut destinations) = (state.clone(), BTreeMap::new());
     in_order(state, host).into_iter().map(move |vm| {
-        let action = blocker(state, vm, host).unwrap_or_else(|| {
-            let Some(to) = scheduler::choose_move(&planned, vm) else {
-                return DrainAction::Blocked(why_nowhere(&planned, vm));
-            };
-            planned.assume_placed(vm.meta.id, to);
-            DrainAction::Migrate(to)
-        });
-
+        if let Some(to) = destinations.get(&vm.meta.id) {
+            return (vm, DrainAction::Migrate(*to));
+        }
+        let choose = |state: &State| scheduler::choose_move(state, vm);
+        let action = blocker(state, vm, host)
+            .or_else(|| joint_action(&planned, vm, host, choose))
+            .or_else(|| choose(&planned).map(DrainAction::Migrate))
+            .unwrap_or_else(|| DrainAction::Blocked(why_nowhere(&planned, vm)));
+        if let DrainAction::Migrate(to) = action {
+            for moving in colocated(state, vm) {
+                planned.assume_placed(moving.meta.id, to);
+                destinations.insert(moving.meta.id, to);
+            }
+        }
         (vm, action)
     })
 }
 
 /// Decides the next step of the drain of `host`.
 pub fn next(state: &State, host: &Host, drain: &Drain) -> DrainStep {
-    if result(state, host, drain).is_some() {
+    if result(state, host, drain, true).is_some() {
         return DrainStep::End;
     }
     let parallel = match drain.parallel {
@@ -66,9 +76,14 @@ pub fn next(state: &State, host: &Host, drain: &Drain) -> DrainStep {
         fixed => fixed,
     };
     let free_slots = (parallel as usize).saturating_sub(leaving(state, host).count());
+    // One command starts the migrations of all VMs that must share a host.
+    let mut started = BTreeSet::new();
     let ready = plan(state, host).filter_map(|(vm, action)| match action {
-        DrainAction::Migrate(to) => Some((vm.meta.id, to)),
-        DrainAction::Wait(_) | DrainAction::Blocked(_) => None,
+        DrainAction::Migrate(to) if !started.contains(&vm.meta.id) => {
+            started.extend(colocated(state, vm).iter().map(|moving| moving.meta.id));
+            Some((vm.meta.id, to))
+        }
+        _ => None,
     });
     let ready = Vec::from_iter(ready.take(free_slots));
     if ready.is_empty() { DrainStep::Wait } else { DrainStep::Migrate(ready) }

@@ -10,6 +10,7 @@ use novacron_controlplane_core::scheduler::drain::{self, DrainAction};
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain};
 use novacron_protocol::vm::{OnHostShutdown, StopMode, VmSpec, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, Labels, VmId};
@@ -278,4 +279,58 @@ fn evacuation_avoids_hosts_that_are_shutting_down_too() {
     assert_eq!(destination_after(2, true), Ok(host(3)));
     assert!(destination_after(3, true).unwrap_err().contains("it is shutting down"));
     assert_eq!(destination_after(2, false), Ok(host(2)));
+}
+
+/// Three VMs that must share host 1. Host 2 has the most memory, but CPUs for only two of them.
+fn tied_vms() -> Fixture {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 16, 16);
+    lab.add_host(2, 4, 64);
+    for n in 1..=3 {
+        let (mut new, selector) =
+            (new_vm(n, &format!("vm-{n}")), Labels::from_pairs(["app=shop"]).unwrap());
+        new.spec.labels = selector.clone();
+        new.spec.placement.affinity =
+            vec![AffinityRule { selector, topology: FailureDomain::Host, weight: None }];
+        lab.apply(VmCommand::Create(new)).unwrap();
+        put(&mut lab, n, VmState::Running);
+    }
+    lab
+}
+
+fn destinations(lab: &Fixture) -> Vec<HostId> {
+    lab.state.vms().filter_map(|vm| Some(vm.status.migration.as_ref()?.peer)).collect()
+}
+
+#[test]
+fn vms_with_hard_affinity_leave_together_or_not_at_all() {
+    let mut lab = tied_vms();
+    drain_by(&mut lab, DRAIN, 1).unwrap();
+    assert_eq!(send(&mut lab), []);
+    assert!(status(&lab.state, DRAIN).reason().unwrap().contains("no host can take all 3 VMs"));
+    lab.add_host(3, 6, 4);
+    drain_by(&mut lab, DRAIN + 1, 1).unwrap();
+    send(&mut lab);
+    assert_eq!(destinations(&lab), [host(3); 3]);
+    (1..=3).for_each(|n| complete_migration(&mut lab, n, VmState::Running));
+    send(&mut lab);
+    assert_eq!(status(&lab.state, DRAIN + 1), &OperationStatus::Done);
+}
+
+#[test]
+fn next_drain_reunites_vms_that_failed_migrations_have_separated() {
+    let mut lab = tied_vms();
+    lab.add_host(3, 6, 4);
+    drain(&mut lab, DRAIN).unwrap();
+    send(&mut lab);
+    complete_migration(&mut lab, 1, VmState::Running);
+    for n in 2..=3 {
+        report_outcome(&mut lab, n, MigrationOutcome::Aborted { attempt: 1, reason: "cut".into() });
+        complete_cleanup(&mut lab, n);
+    }
+    assert_eq!(send(&mut lab), []);
+    assert!(lab.conditions().iter().any(|it| it.starts_with("vm-rule-broken")));
+    drain(&mut lab, DRAIN + 1).unwrap();
+    send(&mut lab);
+    assert_eq!(destinations(&lab), [host(3); 2]);
 }

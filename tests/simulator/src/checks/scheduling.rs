@@ -50,7 +50,10 @@ pub(super) fn broken_rule(state: &State, vm: &Vm, host: &Host) -> Option<String>
     }
     let others = || state.vms().filter(|other| other.meta.id != vm.meta.id);
     for other in others() {
-        for other_host in hosts_of(state, other) {
+        // A drain moves VMs that must share a host at the same time and on the same route.
+        let route = |vm| Vec::from_iter(hosts_of(state, vm).iter().map(|it| it.meta.id));
+        let travels_along = route(vm).get(1) == Some(&host.meta.id) && route(vm) == route(other);
+        for other_host in hosts_of(state, other).into_iter().skip(travels_along.into()) {
             let is_together = |rule: &AffinityRule| match rule.topology {
                 FailureDomain::Host => host.meta.id == other_host.meta.id,
                 FailureDomain::Rack => host.rack() == other_host.rack(),

@@ -43,7 +43,7 @@ impl Transaction<'_> {
         let Some(host) = self.host(id) else { return Ok(Outcome::Done) };
         let Some(drain) = &host.status.drain else { return Ok(Outcome::Done) };
         let (name, operation) = (host.meta.name.clone(), drain.operation);
-        let (kind, message, status) = match drain::result(self, host, drain) {
+        let (kind, message, status) = match drain::result(self, host, drain, !self.is_from_0_2) {
             None => return Ok(Outcome::Done),
             Some(Ok(())) => {
                 let left = host.describe_volumes().map_or_else(

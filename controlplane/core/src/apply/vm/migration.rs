@@ -1,14 +1,16 @@
 //! Starts migrations and advances them through their phases.
 
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::limits::OPERATIONS_OPEN_MAX;
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
 use crate::apply::transaction::{HostPurpose, Transaction};
-use crate::constraints;
+use crate::constraints::{self, colocation, drain};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
@@ -27,7 +29,44 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let vm = self.resources.vms.require_unchanged(id, expected)?;
         self.check_migratable(vm, VmRequest::Migrate)?;
+        let is_of_drain = self.host_of(vm).is_some_and(|host| {
+            host.status.drain.is_some()
+                && operation.as_bytes().ends_with(&drain::host_tag(host.meta.id))
+        });
+        if let Some(to) = to.filter(|_| is_of_drain && !self.is_from_0_2)
+            && let vms @ [_, _, ..] = colocation::colocated(self, vm).as_slice()
+        {
+            return self.migrate_together(vms, to, auto_converge);
+        }
         let to = self.choose_destination(vm, to)?;
+        self.start_migration(id, to, auto_converge, operation)
+    }
+
+    /// Starts the migrations of all `vms`, or of none. One at a time, the first could take the only
+    /// room for the others.
+    fn migrate_together(&mut self, vms: &[Vm], to: HostId, auto_converge: bool) -> ApplyResult {
+        vms.iter().try_for_each(|vm| self.check_migratable(vm, VmRequest::Migrate))?;
+        let open = self.open_operation_count() + vms.len() - 1;
+        check_limit(open, OPERATIONS_OPEN_MAX, "open operations")?;
+        if colocation::first_destination(self, vms, [to]).is_none() {
+            let message = format!("{} cannot take all {} VMs", self.require_host(to)?, vms.len());
+            return Err(Rejection::new(RejectionCode::Infeasible, message));
+        }
+        for (vm, from) in vms.iter().filter_map(|vm| Some((vm, vm.status.host?))) {
+            let operation = drain::operation_id(from, vm, self.clock);
+            self.start_migration(vm.meta.id, to, auto_converge, operation)?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn start_migration(
+        &mut self,
+        id: VmId,
+        to: HostId,
+        auto_converge: bool,
+        operation: OperationId,
+    ) -> ApplyResult {
+        let vm = self.resources.vms.require(id)?;
         let (usage, name, attempt) = (vm.usage(), vm.meta.name.clone(), vm.status.attempts + 1);
         let from = self.host_name(vm.status.host);
         let host = self.require_host(to)?;

@@ -239,10 +239,10 @@ fn hard_taint_admits_only_vms_that_tolerate_it() {
 #[test]
 fn drain_names_the_rule_that_blocks_it() {
     let mut lab = lab();
-    run(&mut lab, 1, "app=db", none(), 1);
-    run(&mut lab, 2, "", with("app=db", Host), 1);
-    let (_, action) = drain::plan(&lab.state, lab.state.host(host(1)).unwrap()).next().unwrap();
-    assert!(matches!(action, DrainAction::Blocked(why) if why.contains("affinity app=db by host")));
+    run(&mut lab, 1, "app=db", none(), 4);
+    run(&mut lab, 2, "", with("app=db", Site), 4);
+    let (_, action) = drain::plan(&lab.state, lab.state.host(host(4)).unwrap()).next().unwrap();
+    assert!(matches!(action, DrainAction::Blocked(why) if why.contains("affinity app=db by site")));
 }
 
 #[test]
