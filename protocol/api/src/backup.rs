@@ -112,5 +112,13 @@ pub enum RestoreDestination {
         /// exist in this cluster.
         #[serde(default)]
         keep_identity: bool,
+        /// Whether a copy gets the original's labels and placement rules, so that the schedules and
+        /// security groups that select the original also act on it. `keep_identity` implies this.
+        #[serde(default)]
+        keep_labels: bool,
+        /// The managed networks of the VM's NICs, in order. An empty list removes all NICs. The
+        /// default is the NICs in the backup.
+        #[serde(default)]
+        networks: Option<Vec<Name>>,
     },
 }

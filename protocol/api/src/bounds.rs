@@ -34,7 +34,7 @@ novacron_protocol::bounds! {
     RoleInput { rules: between(1, limits::ROLE_RULES_MAX) } nested [rules];
     BindingSubject { name in Group: line(1, limits::BINDING_GROUP_CHARS_MAX) };
     MissingBlobs { digests: between(0, BLOB_QUERY_DIGESTS_MAX) };
-    RestoreDestination { disks in InPlace: between(0, limits::DISKS_MAX + 1) };
+    RestoreDestination { disks in InPlace: between(0, limits::DISKS_MAX + 1), networks in NewVm: between(0, limits::NETWORKS_MAX) };
     VolumeSpec { size: between(ByteCount::mib(1), limits::DISK_MAX) };
     ResizeVolume { size: between(1, limits::DISK_MAX) };
     SetRecoveryKey {} parsed { public_key: ANY.format("age-recipient") };

@@ -3,6 +3,7 @@
 mod capture;
 mod catalog;
 mod control_plane;
+mod copies;
 mod disaster;
 mod files;
 mod releases;

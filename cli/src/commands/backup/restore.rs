@@ -53,6 +53,15 @@ pub(crate) struct RestoreArgs {
     /// Give the new VM the ID, MAC addresses and user-data of the lost original
     #[arg(long, conflicts_with = "in_place")]
     keep_identity: bool,
+    /// Give a copy the original's labels, so that the same schedules and security groups act on it
+    #[arg(long, conflicts_with = "in_place")]
+    keep_labels: bool,
+    /// Connect the new VM to this managed network instead of the original's; repeat for each NIC
+    #[arg(long, conflicts_with = "in_place")]
+    network: Vec<Name>,
+    /// Give the new VM no NICs
+    #[arg(long, conflicts_with_all = ["in_place", "network"])]
+    no_network: bool,
     /// Start the VM when its disks are complete
     #[arg(long)]
     start: bool,
@@ -77,8 +86,7 @@ pub(super) fn run(invocation: &Invocation, command: RestoreCommand) -> CliResult
 }
 
 fn restore(invocation: &Invocation, args: RestoreArgs) -> CliResult {
-    let RestoreArgs { backup, name, in_place, disks, host, keep_identity, start, live, detach } =
-        args;
+    let RestoreArgs { backup, name, in_place, disks, host, start, live, detach, .. } = args;
     let client = invocation.client()?;
     let backup = resolve::find::<BackupView>(client, &backup)?.view;
     let (start, result) = match (live, start) {
@@ -88,7 +96,13 @@ fn restore(invocation: &Invocation, args: RestoreArgs) -> CliResult {
     };
     let summary = format!("{} {result}", name.as_ref().unwrap_or(&backup.vm_name));
     let to = match name.filter(|_| !in_place) {
-        Some(name) => RestoreDestination::NewVm { name, host, keep_identity },
+        Some(name) => RestoreDestination::NewVm {
+            name,
+            host,
+            keep_identity: args.keep_identity,
+            keep_labels: args.keep_labels,
+            networks: (args.no_network || !args.network.is_empty()).then_some(args.network),
+        },
         None => RestoreDestination::InPlace { disks },
     };
     let target = format!("/backups/{}/restore", backup.meta.id);

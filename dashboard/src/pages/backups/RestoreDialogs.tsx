@@ -40,19 +40,25 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
   const [name, setName] = useState(backup.vm_name + (backup.vm_exists ? "-restored" : ""));
   const [host, setHost] = useState("");
   const [keepIdentity, setKeepIdentity] = useState(false);
+  const [keepLabels, setKeepLabels] = useState(false);
+  const [offline, setOffline] = useState(false);
   const { startField, restore } = useRestore(backup);
   return (
     <FormDialog
       title={`Restore ${backup.name} as a new VM`}
       submitLabel="Restore"
       onSubmit={() =>
-        restore({ type: "new-vm", name, host: host || null, keep_identity: keepIdentity })
+        restore({ type: "new-vm", name, host: host || null, keep_identity: keepIdentity, keep_labels: keepLabels, networks: offline ? [] : null })
       }
       onClose={onClose}
     >
       <TextField label="Name" name="/to/name" required value={name} onChange={setName} />
       <TextField label="Host" name="/to/host" placeholder="Any" value={host} onChange={setHost} />
       {startField}
+      <CheckboxField label="Leave out its NICs" value={offline} onChange={setOffline} />
+      {!keepIdentity && (
+        <CheckboxField label="Copy the labels" hint="The original's schedules and security groups then act on the copy too." value={keepLabels} onChange={setKeepLabels} />
+      )}
       {!backup.vm_exists && (
         <CheckboxField
           label="Keep the original's identity"

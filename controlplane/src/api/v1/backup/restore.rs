@@ -12,7 +12,8 @@ use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::backup::catalog::USER_DATA_ATTACHMENT;
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::vm::VmSpec;
+use novacron_protocol::network::security::SecurityGroupSpec;
+use novacron_protocol::vm::{Nic, VmSpec};
 use novacron_protocol::{Name, VmId};
 use novacron_repository::access::{self, OpenError};
 
@@ -54,9 +55,15 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
         RestoreDestination::InPlace { disks } => accepted(
             &ctx.change(VmCommand::RestoreInPlace { backup, disks, start, operation }).await?,
         ),
-        RestoreDestination::NewVm { name, host, keep_identity } => {
+        RestoreDestination::NewVm { name, host, keep_identity, keep_labels, networks } => {
             let host = find::host_id(&state, host.as_ref().map(Name::as_str))?;
             let (mut spec, mut warnings) = state.restored_spec(source)?;
+            if let Some(networks) = networks {
+                connect_to(&mut spec, networks);
+            }
+            if !keep_identity && !keep_labels {
+                warnings.extend(drop_labels(&state, ctx.project(), &mut spec, start)?);
+            }
             ctx.caller.require_host_powers(&state, None, &spec)?;
             let id = if keep_identity {
                 warnings.extend(restore_identity(&ctx, &state, source, &mut spec).await?);
@@ -96,6 +103,51 @@ fn drop_identity(spec: &mut VmSpec) -> Option<String> {
         spec.cloud_init.network_config = None;
         "the original's network_config has fixed addresses, so the new VM uses DHCP".to_owned()
     })
+}
+
+/// Gives the VM one NIC on each of `networks`. The guest finds the same devices where it had any.
+fn connect_to(spec: &mut VmSpec, networks: Vec<Name>) {
+    let mut old = std::mem::take(&mut spec.networks).into_iter();
+    spec.networks.extend(networks.into_iter().map(
+        |network| match old.next().unwrap_or_default() {
+            nic if nic.network.as_ref() == Some(&network) => nic,
+            Nic { mac, model, slot, pci_slot, .. } => {
+                Nic { network: Some(network), mac, model, slot, pci_slot, ..Nic::default() }
+            }
+        },
+    ));
+}
+
+/// Keeps whatever selects the original from acting on its copy. Returns a warning.
+///
+/// # Errors
+/// If the copy would start on a network without a security group that protected the original.
+fn drop_labels(
+    state: &State,
+    project: &Name,
+    spec: &mut VmSpec,
+    start: RestoreStart,
+) -> Result<Option<String>, ApiError> {
+    let labels = std::mem::take(&mut spec.labels);
+    // These rules also constrain the VMs that they select.
+    let rules = &mut spec.placement;
+    (rules.affinity, rules.anti_affinity, rules.spread) = Default::default();
+    let protector = state.store::<SecurityGroupSpec>().iter().find(|group| {
+        let selector = &group.spec.selector;
+        group.meta.project == *project
+            && !selector.is_empty()
+            && selector.first_missing_in(&labels).is_none()
+    });
+    let dropped = format!("the copy does not get the labels {labels}");
+    let Some(group) = protector.filter(|_| !spec.networks.is_empty()) else {
+        return Ok((!labels.is_empty()).then_some(dropped));
+    };
+    let exposure = format!("{dropped}, so {group} does not protect it");
+    if start == RestoreStart::LeaveStopped {
+        return Ok(Some(exposure));
+    }
+    Err(ApiError::new(ProblemCode::Conflict, exposure)
+        .hint("use --keep-labels or --no-network, or leave the copy stopped"))
 }
 
 /// Adds the original's user-data, on which the cloud-init instance id depends. Returns a warning if
