@@ -170,7 +170,11 @@ crate::bounds! {
     Subnet {
         excluded: between(0, limits::NETWORK_LIST_MAX).format("ip-range"),
         reservations: between(0, limits::NETWORK_LIST_MAX),
-    } parsed { cidr: syntax::ANY.format("subnet"), gateway: syntax::ANY.format("ip-address") };
+    } parsed {
+        cidr: syntax::ANY.format("subnet"),
+        gateway: syntax::ANY.format("ip-address"),
+        server: syntax::ANY.format("ip-address"),
+    };
     AddressReservation {} parsed { address: syntax::ANY.format("ip-address") };
     PortForward { host_port: between(1, u16::MAX), port: between(1, u16::MAX) };
     SecurityGroupSpec {

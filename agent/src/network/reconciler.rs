@@ -192,8 +192,15 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
         let mut status = ServiceStatus { needs_trial, ..ServiceStatus::default() };
         for network in &self.desired.networks {
             let fault = self.faults.get(&network.id);
-            // VMs can use the previous uplink, but their ports assume the new MTU and subnets.
-            let fits = |it: &LinkSettings| it.mtu == network.mtu && it.subnets == network.subnets;
+            // VMs can use the previous uplink and size of a subnet, but their ports assume the rest.
+            let is_resized = |(old, new): (&DesiredSubnet, &DesiredSubnet)| {
+                old.cidr.overlaps(new.cidr) && old.gateway == new.gateway
+            };
+            let fits = |it: &LinkSettings| {
+                it.mtu == network.mtu
+                    && it.subnets.len() == network.subnets.len()
+                    && it.subnets.iter().zip(&network.subnets).all(is_resized)
+            };
             if self.confirmed.get(&network.id).is_some_and(fits)
                 && !matches!(fault, Some(NetworkFault::Unusable(_)))
             {
@@ -351,6 +358,25 @@ mod tests {
         let usable = [id(1), id(2)].into();
         assert_eq!(host.status(now), ServiceStatus { usable, errors, ..ServiceStatus::default() });
         assert!(host.status(now + RETRY_DELAYS.0).needs_trial);
+    }
+
+    #[test]
+    fn vms_can_start_while_the_growth_of_their_subnet_is_pending() {
+        let with_subnet = |cidr: &str| {
+            let (mut config, server) = (config(&[10]), [10, 1, 0, 254].into());
+            config.networks[0].subnets =
+                vec![DesiredSubnet { cidr: cidr.parse().unwrap(), gateway: None, server }];
+            config
+        };
+        let mut host = NetworkReconciler::start(
+            START,
+            RecordingBackend::default(),
+            with_subnet("10.1.0.0/24"),
+        );
+        for (cidr, usable) in [("10.1.0.0/22", 1), ("10.2.0.0/24", 0)] {
+            host.set_desired(with_subnet(cidr));
+            assert_eq!(host.status(START).usable.len(), usable);
+        }
     }
 
     #[test]

@@ -102,6 +102,10 @@ pub struct Subnet {
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub gateway: Option<IpAddr>,
+    /// Without NAT: the address at which hosts serve DHCP and DNS. The default is the highest one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub server: Option<IpAddr>,
     /// Addresses and ranges, such as `10.0.0.2-10.0.0.49`, that no VM gets.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
@@ -113,7 +117,7 @@ pub struct Subnet {
 
 impl Subnet {
     pub fn new(cidr: Cidr) -> Self {
-        Self { cidr, gateway: None, excluded: Vec::new(), reservations: Vec::new() }
+        Self { cidr, gateway: None, server: None, excluded: Vec::new(), reservations: Vec::new() }
     }
 }
 
@@ -189,14 +193,28 @@ impl NetworkSpec {
     }
 
     /// Returns the address at which every host serves its own guests in `subnet`: the gateway with
-    /// NAT, and otherwise the highest usable address that is not the gateway.
+    /// NAT, and otherwise by default the highest usable address that is not the gateway.
     pub fn server(&self, subnet: &Subnet) -> IpAddr {
         let last = subnet.cidr.usable().last;
         match self.gateway(subnet) {
             Some(gateway) if self.link.has_nat() => gateway,
-            Some(gateway) if gateway == last => offset(last, -1),
-            _ => last,
+            Some(gateway) if gateway == last => subnet.server.unwrap_or(offset(last, -1)),
+            _ => subnet.server.unwrap_or(last),
         }
+    }
+
+    /// Returns `subnet` with the prefix `cidr`, if the two overlap. The gateway and the server stay
+    /// where the guests know them, as far as `cidr` contains them.
+    pub fn resize(&self, subnet: &Subnet, cidr: Cidr) -> Option<Subnet> {
+        let mut resized = Subnet { cidr, gateway: None, server: None, ..subnet.clone() };
+        let fits = |address: &IpAddr| cidr.usable().contains(*address);
+        if subnet.gateway.is_some() || self.gateway(&resized) != self.gateway(subnet) {
+            resized.gateway = self.gateway(subnet).filter(fits);
+        }
+        if self.dhcp && self.server(&resized) != self.server(subnet) {
+            resized.server = Some(self.server(subnet)).filter(fits);
+        }
+        cidr.overlaps(subnet.cidr).then_some(resized)
     }
 
     /// Returns the disjoint, ascending ranges of `subnet` whose addresses VMs can have.
@@ -247,6 +265,16 @@ impl NetworkSpec {
         }
         if subnet.gateway.is_some_and(|gateway| !cidr.usable().contains(gateway)) {
             return invalid("gateway", format!("must be in {}", cidr.usable()));
+        }
+        if subnet.server.is_some() && self.link.has_nat() {
+            return invalid(
+                "server",
+                "must not be set with NAT, where the gateway serves DHCP and DNS",
+            );
+        }
+        if subnet.server.is_some_and(|it| !cidr.usable().contains(it) || Some(it) == subnet.gateway)
+        {
+            return invalid("server", format!("must be in {}, and not the gateway", cidr.usable()));
         }
         if subnet.excluded.iter().any(|it| !cidr.contains(it.first) || !cidr.contains(it.last)) {
             return invalid("excluded", format!("must be in {cidr}"));

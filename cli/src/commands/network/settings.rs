@@ -92,7 +92,7 @@ impl NetworkSettings {
         if !self.subnet.is_empty() {
             let old = mem::take(&mut spec.subnets);
             for cidr in self.subnet {
-                let kept = old.iter().find(|it| it.cidr == cidr).cloned();
+                let kept = old.iter().find_map(|it| spec.resize(it, cidr));
                 spec.subnets.push(kept.unwrap_or_else(|| Subnet::new(cidr)));
             }
         }

@@ -60,6 +60,7 @@ const LINK: &[Field] = &[
 const SUBNET: &[Field] = &[
     required("cidr", Address),
     optional("gateway", Address),
+    optional("server", Address),
     defaulted("excluded", Set(&Address), "[]"),
     optional("reservations", Blocks(RESERVATION)),
 ];

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::mem::{self, discriminant};
 
-use novacron_protocol::limits::VNI_MAX;
+use novacron_protocol::limits::{DESIRED_BYTES_MAX, VNI_MAX};
 use novacron_protocol::network::{NetworkHealth, NetworkLink, NetworkPort, NetworkSpec};
 use novacron_protocol::{HostId, ObjectId, VmId};
 use uuid::Uuid;
@@ -115,12 +115,19 @@ impl Transaction<'_> {
         let is_placed = self.hosts_using(id).next().is_some();
         let changes = [
             (is_used && kind(&old.spec) != kind(new), "link", "type"),
-            (is_used && prefixes(&old.spec) != prefixes(new), "subnets", "prefixes or gateways"),
+            (
+                is_used && self.is_from_0_2 && prefixes(&old.spec) != prefixes(new),
+                "subnets",
+                "prefixes or gateways",
+            ),
             (is_placed && old.spec.effective_mtu() != new.effective_mtu(), "mtu", "MTU"),
             (is_placed && old.spec.dhcp != new.dhcp, "dhcp", "DHCP setting"),
         ];
         if let Some((_, field, what)) = changes.into_iter().find(|change| change.0) {
             return Err(conflict!("cannot change the {what} of {old} while VMs use it").on(field));
+        }
+        if is_used {
+            self.check_resize(old, new).map_err(|rejection| rejection.on("subnets"))?;
         }
         let known = Vec::from_iter(old.spec.subnets.iter().flat_map(|it| &it.reservations));
         for added in new.subnets.iter().flat_map(|it| &it.reservations) {
@@ -131,6 +138,37 @@ impl Transaction<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the subnets of a network with VMs change only in size, and that its hosts have room for that.
+    fn check_resize(&self, old: &Network, new: &NetworkSpec) -> Result<(), Rejection> {
+        let refuse = |cause: &str| {
+            Err(conflict!("cannot change the subnets of {old} while VMs use it: {cause}"))
+        };
+        if new.subnets.len() != old.spec.subnets.len() {
+            return refuse("none can be added or removed");
+        }
+        for was in &old.spec.subnets {
+            let Some(is) = new.subnets.iter().find(|it| it.cidr.overlaps(was.cidr)) else {
+                return refuse("a prefix can only grow or shrink");
+            };
+            let (gateway, server) = (old.spec.gateway(was), old.spec.server(was));
+            if new.gateway(is) != gateway {
+                let gateway = gateway.map_or("unset".to_owned(), |it| it.to_string());
+                return refuse(&format!("`gateway` must stay {gateway}"));
+            }
+            if new.dhcp && new.server(is) != server {
+                return refuse(&format!("`server` must stay {server}"));
+            }
+        }
+        let reserved = Network { spec: new.clone(), ..old.clone() }.reserved_bytes();
+        let added = reserved.saturating_sub(old.reserved_bytes());
+        let hosts = self.hosts_using(old.meta.id).take_while(|_| added.0 > 0);
+        let full = hosts.filter_map(|id| self.host(id)).find(|host| {
+            host.status.allocated.desired_set_bytes + self.network_bytes(host.meta.id) + added
+                > DESIRED_BYTES_MAX
+        });
+        full.map_or(Ok(()), |host| refuse(&format!("the desired-state message of {host} is full")))
     }
 
     /// Returns `former` if no network has it, and otherwise the next unused number.

@@ -101,7 +101,7 @@ impl Network {
     }
 
     /// Returns the most that the network's remote ports, peers and forwards can add to the desired
-    /// set of a host with VMs on it. The value cannot change while the network has VMs.
+    /// set of a host with VMs on it. While the network has VMs, only a subnet's size changes it.
     pub(crate) fn reserved_bytes(&self) -> ByteCount {
         let sizes = self.spec.subnets.iter().map(|subnet| subnet.cidr.usable().count());
         let ports = sizes.fold(PORTS_PER_NETWORK_MAX as u64, u64::min) as usize;

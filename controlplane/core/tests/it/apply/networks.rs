@@ -335,3 +335,30 @@ fn failed_network_blocks_only_edits_that_bring_it_to_a_host() {
     spec.networks.push(Nic { network: Some(name("net2")), ..nic(&[]) });
     assert!(lab.edit(1, spec, 900).unwrap_err().message.contains("the uplink is down"));
 }
+
+#[test]
+fn subnet_in_use_grows_around_its_gateway_and_server() {
+    for (nat, kept) in
+        [(true, "`gateway` must stay 10.1.1.1"), (false, "`server` must stay 10.1.1.254")]
+    {
+        let spec =
+            |cidrs: &[&str]| NetworkSpec { link: NetworkLink::Vxlan { nat }, ..overlay(cidrs) };
+        let mut old = spec(&["10.1.1.0/24"]);
+        let mut lab = fleet(old.clone());
+        run(&mut lab, 1, 1, &[]);
+        let before = desired(&lab, 1).subnets.remove(0);
+        let mut update = |spec| lab.apply(Command::update(manifest(1, spec), None));
+        assert!(field(update(spec(&["10.2.0.0/24"]))).1.contains("can only grow"));
+        assert!(field(update(spec(&["10.1.1.0/24", "fd01::/64"]))).1.contains("none can be added"));
+        assert!(field(update(spec(&["10.1.0.0/22"]))).1.contains(kept));
+        for cidr in ["10.1.0.0/22", "10.1.1.0/24", "10.1.0.0/22"] {
+            old.subnets[0] = old.resize(&old.subnets[0], cidr.parse().unwrap()).unwrap();
+            update(old.clone()).unwrap();
+        }
+        run(&mut lab, 2, 1, &["10.1.3.9"]);
+        let shrunk = lab.apply(Command::update(manifest(1, spec(&["10.1.1.0/24"])), None));
+        assert!(field(shrunk).1.contains("must include 10.1.3.9"));
+        let after = desired(&lab, 1).subnets.remove(0);
+        assert_eq!((after.gateway, after.server), (before.gateway, before.server));
+    }
+}
