@@ -13,7 +13,7 @@ Command-line client for managing NovaCron clusters and their virtual machines.
 
 %package agent
 Summary: The NovaCron host daemon
-Requires: dnsmasq, iproute, nftables, qemu-img, systemd
+Requires: conntrack-tools, dnsmasq, iproute, nftables, qemu-img, systemd
 Recommends: libvirt-daemon-kvm, novacron, swtpm-tools
 
 %description agent

@@ -9,7 +9,7 @@ pub(crate) mod self_test;
 
 use std::path::Path;
 
-use novacron_protocol::network::DesiredNetwork;
+use novacron_protocol::network::{DesiredForward, DesiredNetwork};
 
 use super::backend::{NetworkBackend, NetworkFault, NetworkFaults};
 use super::command::NetworkError;
@@ -23,6 +23,8 @@ use iproute::KernelState;
 pub struct LinuxBackend {
     firewall: Firewall,
     servers: DhcpServers,
+    /// The UDP forwards with which the tracked flows agree.
+    udp_forwards: Vec<DesiredForward>,
     /// The input and result of the last complete [`Self::set_up`].
     applied: Option<(Vec<DesiredNetwork>, Vec<LocalPort>, NetworkFaults)>,
 }
@@ -30,7 +32,12 @@ pub struct LinuxBackend {
 impl LinuxBackend {
     /// Creates a backend that keeps the files of dnsmasq in `dir`.
     pub fn new(dir: &Path) -> Self {
-        Self { firewall: Firewall::default(), servers: DhcpServers::new(dir), applied: None }
+        Self {
+            firewall: Firewall::default(),
+            servers: DhcpServers::new(dir),
+            udp_forwards: Vec::new(),
+            applied: None,
+        }
     }
 
     fn filter(&mut self, config: &NetworkConfig) -> Result<(), FirewallError> {
@@ -62,7 +69,7 @@ impl LinuxBackend {
     }
 
     fn set_up(
-        &self,
+        &mut self,
         config: &NetworkConfig,
         filtered: Result<(), NetworkError>,
     ) -> Result<NetworkFaults, NetworkError> {
@@ -90,6 +97,15 @@ impl LinuxBackend {
                 }
             };
             faults.insert(network.id, fault);
+        }
+        if rules.is_ok()
+            && let Err(error) = nat::redirect_flows(&kernel, config, &mut self.udp_forwards)
+        {
+            let fault =
+                NetworkFault::Forward(format!("UDP flows keep their old destination: {error}"));
+            for network in config.networks.iter().filter(|network| network.link.has_nat()) {
+                faults.entry(network.id).or_insert_with(|| fault.clone());
+            }
         }
         self.servers.remove_stale(config)?;
         rules.map(|()| faults)

@@ -100,6 +100,10 @@ pub struct DesiredForward {
     pub host_port: u16,
     pub address: IpAddr,
     pub port: u16,
+    /// Whether the guest sees the gateway as the client, because it may route a reply to any other
+    /// address through another NIC.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snat: bool,
 }
 
 /// The state of a host's network service.

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod connectivity;
+mod forwards;
 mod host_safety;
 mod inventory;
 mod offline;

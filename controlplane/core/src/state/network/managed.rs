@@ -1,5 +1,7 @@
 //! Queries on managed networks: their hosts, their status, and their part of a desired set.
 
+use std::net::IpAddr;
+
 use novacron_protocol::network::status::{NetworkFailure, NetworkStatus, PortView};
 use novacron_protocol::network::{
     DesiredForward, DesiredNetwork, NetworkHealth, NetworkPort, PortForward, RemotePort,
@@ -97,9 +99,18 @@ impl State {
         for forward in &spec.forwards {
             let PortForward { protocol, host_port, port, .. } = *forward;
             let vm = self.resources.vms.by_name(forward.project.as_str(), &forward.vm);
-            let target = vm.filter(is_local).and_then(|vm| vm.ports_on(id).next());
-            for &address in target.iter().flat_map(|it| &it.addresses) {
-                forwards.push(DesiredForward { protocol, host_port, address, port });
+            let Some((vm, nic)) =
+                vm.filter(is_local).and_then(|vm| Some((vm, vm.ports_on(id).next()?)))
+            else {
+                continue;
+            };
+            for &address in &nic.addresses {
+                let mut forward =
+                    DesiredForward { protocol, host_port, address, port, snat: false };
+                // A security group must see the real client, unless it lets in any.
+                forward.snat =
+                    self.has_earlier_route(vm, nic, address) && self.admits_anyone(vm, &forward);
+                forwards.push(forward);
             }
         }
         DesiredNetwork {
@@ -116,6 +127,20 @@ impl State {
             peers,
             forwards,
         }
+    }
+
+    /// Whether a NIC before `port` may give the guest its default route for the family of `address`.
+    fn has_earlier_route(&self, vm: &Vm, port: &NetworkPort, address: IpAddr) -> bool {
+        vm.spec.networks.iter().filter(|nic| nic.slot < Some(port.slot)).any(|nic| {
+            let managed = vm.status.ports.iter().find(|other| Some(other.slot) == nic.slot);
+            managed.and_then(|other| self.network(other.network)).is_none_or(
+                |Network { spec, .. }| {
+                    let mut gateways =
+                        spec.subnets.iter().filter_map(|subnet| spec.gateway(subnet));
+                    spec.subnets.is_empty() || gateways.any(|it| it.is_ipv4() == address.is_ipv4())
+                },
+            )
+        })
     }
 
     /// Summarises the use and health of `network`. Visits every host.

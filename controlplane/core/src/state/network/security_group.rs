@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use novacron_protocol::encoding::tagged;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, SECURITY_PEERS_MAX};
 use novacron_protocol::network::security::{
-    DesiredFirewall, DesiredSecurityGroup, SecurityGroupSpec,
+    DesiredFirewall, DesiredSecurityGroup, RuleProtocol, SecurityGroupSpec, SecurityRule,
 };
+use novacron_protocol::network::{DesiredForward, ForwardProtocol};
 use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::{HostId, Labels, Name};
 
@@ -60,6 +61,28 @@ impl State {
             format!("the label rules allow only their first {SECURITY_PEERS_MAX} addresses")
         });
         unfiltered.into_iter().chain(cut).collect()
+    }
+
+    /// Whether the security groups of `vm`, if it has any, let every client use `forward`.
+    pub(crate) fn admits_anyone(&self, vm: &Vm, forward: &DesiredForward) -> bool {
+        let protocol = match forward.protocol {
+            ForwardProtocol::Tcp => RuleProtocol::Tcp,
+            ForwardProtocol::Udp => RuleProtocol::Udp,
+        };
+        let is_open = |rule: &SecurityRule| {
+            [RuleProtocol::Any, protocol].contains(&rule.protocol)
+                && rule.port.is_none_or(|first| {
+                    (first..=rule.end_port.unwrap_or(first)).contains(&forward.port)
+                })
+                && rule
+                    .cidr
+                    .is_none_or(|cidr| cidr.prefix_len() == 0 && cidr.contains(forward.address))
+                && rule.selector.is_none()
+        };
+        let groups = self.resources.security_groups.with_key(&vm.meta.project);
+        let mut own =
+            groups.filter(|it| vm.is_selected_by(&it.meta.project, &it.spec.selector)).peekable();
+        own.peek().is_none() || own.flat_map(|group| &group.spec.ingress).any(is_open)
     }
 
     pub(crate) fn desired_firewall(&self, host: HostId) -> DesiredFirewall {
