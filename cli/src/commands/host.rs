@@ -4,7 +4,9 @@ mod drain;
 mod replace;
 
 use clap::Subcommand;
-use novacron_api::host::{ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView};
+use novacron_api::host::{
+    ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, RenameHost,
+};
 use novacron_client::JsonResponse;
 use novacron_protocol::Name;
 use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
@@ -100,6 +102,13 @@ pub(crate) enum HostCommand {
         #[command(flatten)]
         options: drain::DrainOptions,
     },
+    /// Rename a host without affecting its VMs
+    Rename {
+        /// Name or ID of the host
+        host: String,
+        /// New name: lower-case letters, digits and inner hyphens
+        name: Name,
+    },
     /// Let a reinstalled or new machine take a host's place, and recover its VMs
     ///
     /// Prints a join token, unless the machine has rejoined already. Each VM whose disks it lacks
@@ -148,6 +157,10 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             report(client.post_empty(&path(&host, "uncordon")?)?, "uncordoned")
         }
         HostCommand::Credentials(args) => cloud::set_credentials(invocation, args),
+        HostCommand::Rename { host, name } => report(
+            client.post(&path(&host, "rename")?, &RenameHost { name })?,
+            &format!("the new name of {host}"),
+        ),
         HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),

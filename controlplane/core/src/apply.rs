@@ -198,6 +198,7 @@ impl Transaction<'_> {
             C::ConfirmDown { host, vms } => self.confirm_down(*host, *vms),
             C::RecordReenrolment { host } => self.record_reenrolment(*host),
             C::RemoveLost { host } => self.remove_lost_host(*host),
+            C::Rename { host, name } => self.rename_host(*host, name),
             C::Replace { host } => self.replace_host(*host),
             C::Adopt { host, inventory } => self.adopt_host(*host, inventory),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),

@@ -23,6 +23,14 @@ pub struct HostSpec {
     pub taints: Vec<Taint>,
 }
 
+/// Request body of `POST /hosts/{host}/rename`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RenameHost {
+    /// The new name.
+    pub name: Name,
+}
+
 /// Request body of `POST /hosts/{host}/cordon`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -1,4 +1,4 @@
-//! Host commands: inventory, connectivity, cordoning and removal.
+//! Host commands: inventory, connectivity, cordoning, renaming and removal.
 
 pub(super) mod cloud;
 mod drain;
@@ -10,11 +10,12 @@ use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::limits::TAINTS_MAX;
 use novacron_protocol::scheduling::rules::Taint;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Generation, HostId};
+use novacron_protocol::{Generation, HostId, Name};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
-use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::resources::backup::repository::RepositorySpec;
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostLocation, HostSpec};
 use crate::resources::{ResourceId, ResourceKind};
@@ -107,6 +108,29 @@ impl Transaction<'_> {
         }
         self.modify::<HostSpec, _>(id, |spec, _| spec.cordon = reason.map(str::to_owned));
         self.emit(kind, ResourceId::Host(id), message);
+        Ok(Outcome::Host(id))
+    }
+
+    pub(crate) fn rename_host(&mut self, id: HostId, name: &Name) -> ApplyResult {
+        let mut host = self.require_host(id)?.clone();
+        if host.meta.name == *name {
+            return Ok(Outcome::Host(id));
+        }
+        if let Some(other) = self.host_by_name(name) {
+            let message = format!("cannot rename {host}: {other} already exists");
+            return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
+        }
+        for (_, user) in self.users_of(&host) {
+            if let ResourceId::Repository(user) = user.id {
+                self.modify::<RepositorySpec, _>(user, |spec, _| {
+                    spec.settings.host = Some(name.clone());
+                });
+            }
+        }
+        let message = format!("{host} renamed to {name}");
+        host.meta.name = name.clone();
+        self.put(host);
+        self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }
 

@@ -7,7 +7,7 @@ use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
-use novacron_protocol::{ByteCount, Generation, HostId, OperationId, VmId, VolumeId};
+use novacron_protocol::{ByteCount, Generation, HostId, Name, OperationId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::Spec as _;
@@ -69,6 +69,8 @@ pub enum HostCommand {
     SetCredentials { host: HostId, secret: Option<SecretRef> },
     /// Lets the VMs of a reinstalled or new machine take the disks that it lacks from their newest copies.
     Replace { host: HostId },
+    /// Renames a host. Its agent and certificate know it by its id.
+    Rename { host: HostId, name: Name },
 }
 
 impl HostCommand {
@@ -90,6 +92,7 @@ impl HostCommand {
             | Self::ConfirmDown { .. }
             | Self::RemoveLost { .. }
             | Self::Replace { .. }
+            | Self::Rename { .. }
             | Self::Adopt { .. }
             | Self::ResyncPools { .. }
             | Self::ResyncReplicas { .. }

@@ -97,6 +97,7 @@ references! {
         Project: Refuse if |pool, project| pool.spec.settings.projects.contains(project.name),
     }
     Repository(repositories) {
+        Host: Keep if |user, host| user.spec.settings.host.as_ref() == Some(host.name),
         Project: Refuse if |user, project| user.spec.settings.projects.contains(project.name),
     }
     Backup(backups) {

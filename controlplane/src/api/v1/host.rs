@@ -4,10 +4,12 @@ mod cloud;
 mod domain;
 mod drain;
 
-use novacron_api::host::{ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms};
-use novacron_controlplane_core::State;
+use novacron_api::host::{
+    ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms, RenameHost,
+};
 use novacron_controlplane_core::command::{FailoverScope, HostCommand};
 use novacron_controlplane_core::resources::host::{Host, HostSpec};
+use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use super::view;
@@ -15,6 +17,7 @@ use crate::api::context::Api;
 use crate::api::crud::handlers::respond_with_target;
 use crate::api::crud::{self, ApiKind, Updatable};
 use crate::api::http::extract::{bad_header, check_bounds};
+use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
@@ -24,7 +27,7 @@ pub(super) fn group() -> RouteGroup {
         .with([crud::list::<HostSpec>(), crud::get::<HostSpec>(), crud::update::<HostSpec>()])
         .with(routes![delete].map(Route::conditional))
         .with(routes![cordon, uncordon, confirm_down, drain::drain, cloud::set_credentials])
-        .with(routes![replace])
+        .with(routes![rename, replace])
         .with(routes![domain::list])
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }
@@ -87,6 +90,18 @@ async fn confirm_down(ctx: RequestContext, Json(request): Json<ConfirmDown>) -> 
     let change =
         ctx.change_target::<HostSpec>(|host| HostCommand::ConfirmDown { host, vms }.into()).await?;
     respond_with_target::<HostSpec>(&ctx, &change.state)
+}
+
+/// Rename a host, without affecting its VMs.
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/rename",
+    request_body(content = RenameHost, example = json!({"name": "h1"})),
+    responses((status = 200, description = "The host", body = HostView)))]
+async fn rename(ctx: RequestContext, Json(RenameHost { name }): Json<RenameHost>) -> ApiResult {
+    let change =
+        ctx.change_target::<HostSpec>(|host| HostCommand::Rename { host, name }.into()).await?;
+    let Outcome::Host(id) = change.outcome else { return Err(unexpected_outcome(&change.outcome)) };
+    let host = view::host(&change.state, change.state.store::<HostSpec>().require(id)?);
+    Ok(ApiResponse::ok(&host).after(&change.state))
 }
 
 /// Announce that a reinstalled or new machine takes a host's place.

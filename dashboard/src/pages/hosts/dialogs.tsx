@@ -3,7 +3,7 @@
 import { useQuery } from "@tanstack/react-query";
 import { useState } from "react";
 import { useNavigate } from "react-router";
-import { api, type Schema, unwrap } from "~/api";
+import { api, type Schema, unwrap, withRefreshPaused } from "~/api";
 import * as bounds from "~/api/bounds";
 import { plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
@@ -49,6 +49,21 @@ export function CordonDialog({ host, onClose }: HostDialogProps) {
     >
       <p>A cordoned host gets no new VMs. Its current VMs keep running.</p>
       <TextField label="Reason" name="/reason" required value={reason} onChange={setReason} />
+    </FormDialog>
+  );
+}
+
+/** Renames a host, and opens the list, because the host's own URL changes. */
+export function RenameDialog({ host, onClose }: HostDialogProps) {
+  const [name, setName] = useState(host.name);
+  const navigate = useNavigate();
+  async function rename() {
+    await unwrap(api.POST("/api/v1/hosts/{host}/rename", { params: { path: { host: host.id } }, body: { name } }));
+    await navigate(paths.hosts(), { replace: true });
+  }
+  return (
+    <FormDialog title={`Rename ${host.name}`} submitLabel="Rename" onSubmit={() => withRefreshPaused(rename)} onClose={onClose}>
+      <TextField label="Name" name="/name" required value={name} onChange={setName} />
     </FormDialog>
   );
 }

@@ -10,6 +10,7 @@ import {
   DrainDialog,
   type HostDialogProps,
   RemoveDialog,
+  RenameDialog,
 } from "./dialogs";
 import { JoinDialog } from "./JoinButton";
 import { TaintsDialog } from "./taints";
@@ -47,6 +48,7 @@ export function useHostActions() {
             disabledReason: host.cloud && "VMs cannot migrate from a cloud host",
           },
       { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
+      { label: "Rename", needs, onSelect: open(RenameDialog) },
       {
         label: "Set cloud credentials",
         needs,

@@ -147,6 +147,9 @@ fn replaced_host_gets_its_vms_back_from_their_newest_copies() -> Result<()> {
         ensure_rejected(cli.run_line("vm recover scratch --from backup"), "no complete backup")?;
         cli.run_line("vm recover scratch --from empty")?;
         cli.run_line("vm start scratch")?;
+        ensure_rejected(cli.run_line("host rename h1 h2"), "host h2 already exists")?;
+        cli.run_line("host rename h1 spare")?;
+        ensure!(fleet.vm("saved")?.host.is_some_and(|host| host.name.as_str() == "spare"));
         only_the_missing_disk_is_replaced(lab)
     })
 }

@@ -174,6 +174,7 @@ fn target_of(command: &Command) -> Option<ResourceId> {
             | H::Drain { host, .. }
             | H::EndDrain { host }
             | H::Replace { host }
+            | H::Rename { host, .. }
             | H::ConfirmDown { host, .. }
             | H::RemoveLost { host },
         ) => Some(ResourceId::Host(*host)),

@@ -111,7 +111,7 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
         }
         K::Repository => {
             let location = json!({ "kind": "directory", "path": "/x" });
-            let settings = decode(json!({ "location": location, "projects": ["x"] }));
+            let settings = decode(json!({ "location": location, "host": "x", "projects": ["x"] }));
             put(state, RepositorySpec { settings, secrets: sealed, imported: true }, |_| {})
         }
         K::Backup => {
@@ -225,7 +225,18 @@ fn deleting_the_target_of_any_reference_leaves_nothing_dangling() {
     }
 }
 
-/// Only VMs can be renamed.
+/// Only hosts and VMs can be renamed.
+#[test]
+fn every_reference_to_a_host_follows_its_rename() {
+    for reference in REFERENCES.iter().filter(|reference| reference.to == ResourceKind::Host) {
+        let mut state = State::default();
+        add(&mut state, ResourceKind::Host, ResourceKind::Host);
+        let user = add(&mut state, reference.from, ResourceKind::Host);
+        Transaction::new(&mut state, &Actor::System).rename_host(parse(ID), &parse("y")).unwrap();
+        assert_eq!(state.users_of(state.host_by_name(&parse("y")).unwrap())[0].1.id, user);
+    }
+}
+
 #[test]
 fn every_reference_to_a_vm_follows_its_rename() {
     for reference in REFERENCES.iter().filter(|reference| reference.to == ResourceKind::Vm) {
