@@ -48,7 +48,14 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
       title={`Restore ${backup.name} as a new VM`}
       submitLabel="Restore"
       onSubmit={() =>
-        restore({ type: "new-vm", name, host: host || null, keep_identity: keepIdentity, keep_labels: keepLabels, networks: offline ? [] : null })
+        restore({
+          type: "new-vm",
+          name,
+          host: host || null,
+          keep_identity: keepIdentity,
+          keep_labels: keepLabels,
+          networks: offline ? [] : null,
+        })
       }
       onClose={onClose}
     >
@@ -57,7 +64,12 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
       {startField}
       <CheckboxField label="Leave out its NICs" value={offline} onChange={setOffline} />
       {!keepIdentity && (
-        <CheckboxField label="Copy the labels" hint="The original's schedules and security groups then act on the copy too." value={keepLabels} onChange={setKeepLabels} />
+        <CheckboxField
+          label="Copy the labels"
+          hint="The original's schedules and security groups then act on the copy too."
+          value={keepLabels}
+          onChange={setKeepLabels}
+        />
       )}
       {!backup.vm_exists && (
         <CheckboxField

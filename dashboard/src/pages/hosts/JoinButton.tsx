@@ -24,9 +24,16 @@ export function JoinDialog({ kind: role, host, onClose }: JoinProps) {
   const [hours, setHours] = useState(1);
   const [created, setCreated] = useState<Schema<"TokenCreated">>();
   async function create() {
-    if (host) await unwrap(api.POST("/api/v1/hosts/{host}/replace", { params: { path: { host: host.id } } }));
+    if (host)
+      await unwrap(
+        api.POST("/api/v1/hosts/{host}/replace", { params: { path: { host: host.id } } }),
+      );
     setCreated(
-      await unwrap(api.POST("/api/v1/tokens", { body: { role, uses, host: host?.id, ttl_ms: hours * 3_600_000 } })),
+      await unwrap(
+        api.POST("/api/v1/tokens", {
+          body: { role, uses, host: host?.id, ttl_ms: hours * 3_600_000 },
+        }),
+      ),
     );
   }
   if (!created) {
@@ -39,7 +46,10 @@ export function JoinDialog({ kind: role, host, onClose }: JoinProps) {
         onClose={onClose}
       >
         {host && (
-          <p>Each VM whose disks the machine lacks starts from its newest replica or backup. Make sure that the old machine stays off.</p>
+          <p>
+            Each VM whose disks the machine lacks starts from its newest replica or backup. Make
+            sure that the old machine stays off.
+          </p>
         )}
         {role === "host" && !host && (
           <NumberField
@@ -64,12 +74,7 @@ export function JoinDialog({ kind: role, host, onClose }: JoinProps) {
     );
   }
   return (
-    <Dialog
-      title={title}
-      wide
-      onClose={onClose}
-      footer={<Button onClick={onClose}>Done</Button>}
-    >
+    <Dialog title={title} wide onClose={onClose} footer={<Button onClick={onClose}>Done</Button>}>
       <div className="stack">
         <p>
           Install and configure {SERVICES[role]} on the new {role}, then run there:

@@ -58,11 +58,21 @@ export function RenameDialog({ host, onClose }: HostDialogProps) {
   const [name, setName] = useState(host.name);
   const navigate = useNavigate();
   async function rename() {
-    await unwrap(api.POST("/api/v1/hosts/{host}/rename", { params: { path: { host: host.id } }, body: { name } }));
+    await unwrap(
+      api.POST("/api/v1/hosts/{host}/rename", {
+        params: { path: { host: host.id } },
+        body: { name },
+      }),
+    );
     await navigate(paths.hosts(), { replace: true });
   }
   return (
-    <FormDialog title={`Rename ${host.name}`} submitLabel="Rename" onSubmit={() => withRefreshPaused(rename)} onClose={onClose}>
+    <FormDialog
+      title={`Rename ${host.name}`}
+      submitLabel="Rename"
+      onSubmit={() => withRefreshPaused(rename)}
+      onClose={onClose}
+    >
       <TextField label="Name" name="/name" required value={name} onChange={setName} />
     </FormDialog>
   );

@@ -73,7 +73,11 @@ function SubnetFields({ subnet }: { subnet: Binding<Schema<"Subnet">> }) {
       <div className="vm-form-fields">
         <TextField label="Prefix" required placeholder="10.20.0.0/24" {...subnet.text("cidr")} />
         <TextField label="Gateway" hint="Automatic with NAT" {...subnet.text("gateway")} />
-        <TextField label="Served from" hint="Where hosts answer DHCP and DNS without NAT" {...subnet.text("server")} />
+        <TextField
+          label="Served from"
+          hint="Where hosts answer DHCP and DNS without NAT"
+          {...subnet.text("server")}
+        />
         <ListField
           label="Excluded"
           hint="Addresses, or ranges as first-last"

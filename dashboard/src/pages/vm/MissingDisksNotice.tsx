@@ -21,7 +21,12 @@ export function MissingDisksNotice({ vm, missing }: { vm: Vm; missing: Schema<"M
           tone="warn"
           title={sentenceCase(option.effect)}
           action={
-            <Button small needs={["write", "vms", vm.project]} disabledReason={option.obstacle} onClick={() => setChosen(option)}>
+            <Button
+              small
+              needs={["write", "vms", vm.project]}
+              disabledReason={option.obstacle}
+              onClick={() => setChosen(option)}
+            >
               {LABELS[option.from]}
             </Button>
           }
