@@ -215,7 +215,7 @@ fn replacement_outlasts_a_surviving_domain_and_a_pending_backup() {
     start(&mut lab, 4).unwrap();
     replace(&mut lab);
     report_with(&mut lab, |report| {
-        (report.state, report.defined) = (VmState::Stopped, Generation(0))
+        (report.state, report.defined) = (VmState::Stopped, Generation(0));
     });
     lab.act(1, VmAction::Start, 5).unwrap();
     lose(&mut lab, BOTH);
