@@ -101,6 +101,15 @@ impl PoolDisk {
         Ok(())
     }
 
+    /// Returns the space that removing the disk would free, or the virtual size of a native disk.
+    pub(crate) fn occupied(&self) -> ByteCount {
+        match self.location().file() {
+            Some(file) if file.is_symlink() => ByteCount::ZERO,
+            Some(file) => ByteCount(crate::disk::allocated_bytes(file)),
+            None => self.size().ok().flatten().unwrap_or_default(),
+        }
+    }
+
     /// Returns the name by which users know a VM's disk.
     pub(crate) fn name_or_root(&self) -> Name {
         self.name
@@ -150,6 +159,11 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
     /// Lists the [`PoolKey::file`] of each disk in `folder`. The list may include records.
     fn list(&self, folder: &str) -> StorageResult<Vec<String>>;
 
+    /// Lists the records in `folder`. The list may include disks.
+    fn list_records(&self, folder: &str) -> StorageResult<Vec<String>> {
+        self.list(folder)
+    }
+
     /// Returns the disk's virtual size, or `None` if it does not exist. It may be open.
     fn size(&self, key: &PoolKey) -> StorageResult<Option<ByteCount>>;
 
@@ -186,8 +200,13 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
     /// Makes the disk independent of its base image. Idempotent.
     fn flatten(&self, key: &PoolKey) -> StorageResult<()>;
 
+    /// Points a disk at this pool's copy of `base`, of which it is a clone. Idempotent.
+    fn rebase(&self, _key: &PoolKey, _base: &CachedImage) -> StorageResult<()> {
+        Ok(())
+    }
+
     /// Atomically renames a disk. Fails if `to` exists. If two hosts rename the same disk, one
-    /// fails. A clone must be flattened before it moves to another folder.
+    /// fails. A clone that moves to another folder must be flattened before, or rebased afterwards.
     fn rename(&self, from: &PoolKey, to: &PoolKey) -> StorageResult<()>;
 
     /// Deletes a disk and its snapshots. Idempotent.

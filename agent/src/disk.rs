@@ -21,6 +21,11 @@ use novacron_protocol::storage::image::ImageFile;
 
 pub use location::DiskLocation;
 
+/// Folder of a pool whose files are purged when the pool runs short of space.
+pub(crate) const TRASH: &str = "trash";
+/// Folder of a pool for the trash entries that stay until a user purges them.
+pub(crate) const RETAINED: &str = "retained";
+
 /// Unit of `st_blocks`; see stat(2).
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -56,10 +61,18 @@ pub(crate) fn free_in(dir: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
+/// Like [`free_in`] for a directory in a pool, but counts that pool's trash as free.
+pub(crate) fn available_in(dir: &Path) -> io::Result<u64> {
+    // The deepest folders of a pool are like `replicas/<vm>`.
+    let trash = dir.ancestors().take(3).find_map(|pool| fs::read_dir(pool.join(TRASH)).ok());
+    let files = trash.into_iter().flatten().filter_map(|file| file.ok()?.metadata().ok());
+    Ok(free_in(dir)? + files.map(|file| file.blocks() * STAT_BLOCK_BYTES).sum::<u64>())
+}
+
 /// Fails unless the file system that holds `dir` has room for `needed`. A full one would stall guests.
 pub(crate) fn require_space(dir: &Path, needed: ByteCount) -> StorageResult<()> {
     let shown = dir.display();
-    Err(StorageError::Refused(match free_in(dir).map(ByteCount) {
+    Err(StorageError::Refused(match available_in(dir).map(ByteCount) {
         Ok(free) if needed <= free => return Ok(()),
         Ok(free) => {
             format!("not enough disk space: {needed} is needed, but {shown} has {free} left")

@@ -72,6 +72,7 @@ use crate::storage::copy::DiskCopier;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 use crate::storage::monitor::PoolMonitor;
+use crate::storage::trash::{self, TrashParts};
 use crate::telemetry::collect::{AssignedVms, Collector, SharedUsage};
 use crate::telemetry::sender::SampleSender;
 
@@ -141,6 +142,8 @@ pub async fn run_with(
         .map_err(|error| io(&vms_dir, error))?
         .with_topology(config.topology().map_err(|error| RunError::Config(error.to_string()))?);
     files.dirs().configure(&found.desired.pools);
+    files.trash().handle_desired(&found.desired);
+    let trash = files.trash().clone();
 
     let throttle = Arc::new(LinkThrottle::default());
     let admin_socket = admin_socket::listen(&data_dir)
@@ -247,6 +250,7 @@ pub async fn run_with(
         lease,
         signatures,
         volumes_rx: files.volumes().watch(),
+        trash_rx: trash.watch(),
         pool_reports_rx: pools.watch(),
         pools,
         mounts_rx: files.dirs().watch(),
@@ -291,6 +295,7 @@ pub async fn run_with(
         () = Box::pin(schedules.run()) => Ok(()),
         () = replica_store.monitor_mounts() => Ok(()),
         () = storage_pools.monitor() => Ok(()),
+        () = trash.maintain(None, trash::DIRECTORY_INTERVAL) => Ok(()),
         () = keep_renewed(identity, &data_dir, async |csr| uplink.renew(csr).await) => Ok(()),
     };
     systemd::stopping();
@@ -347,6 +352,7 @@ struct Agent {
     migrations_rx: mpsc::Receiver<MigrationRequest>,
     /// This host's detached volumes.
     volumes_rx: watch::Receiver<Vec<Volume>>,
+    trash_rx: watch::Receiver<TrashParts>,
     pools: PoolMonitor,
     pool_reports_rx: watch::Receiver<Vec<PoolReport>>,
     /// The local pools that are mounted.

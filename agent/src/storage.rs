@@ -7,4 +7,5 @@ pub mod images;
 pub mod layout;
 pub(crate) mod monitor;
 pub mod pools;
+pub mod trash;
 pub mod volumes;

@@ -72,6 +72,9 @@ enum Command {
     /// Manage detached volumes
     #[command(subcommand)]
     Volume(storage::volume::VolumeCommand),
+    /// Bring back deleted VMs, volumes and backups, and replaced disks
+    #[command(subcommand)]
+    Trash(storage::trash::TrashCommand),
     /// Manage networks, their addresses and port forwards
     #[command(subcommand)]
     Network(network::managed::NetworkCommand),
@@ -257,6 +260,7 @@ impl Command {
             Self::Schedule(command) => backup::schedule::run(invocation, command),
             Self::Pool(command) => storage::pool::run(invocation, command),
             Self::Volume(command) => storage::volume::run(invocation, command),
+            Self::Trash(command) => storage::trash::run(invocation, command),
             Self::Network(command) => network::managed::run(invocation, command),
             Self::Image(command) => image::run(invocation, command),
             Self::Host(command) => host::run(invocation, command),

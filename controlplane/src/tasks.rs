@@ -9,6 +9,7 @@ pub mod maintenance;
 pub mod rebalance;
 pub mod resync;
 pub mod schedule;
+pub mod trash;
 pub mod upgrade;
 pub mod volume_move;
 

@@ -29,6 +29,7 @@ const PAGES: Record<
   pools: paths.pools(),
   networks: paths.networks(),
   volumes: paths.volumes(),
+  trash: paths.trash(),
   backups: paths.backups(),
   secrets: paths.secrets(),
   securityGroups: paths.securityGroups(),

@@ -13,6 +13,7 @@ use crate::network::NetworkReport;
 use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::storage::pool::PoolReport;
+use crate::storage::trash::TrashListing;
 use crate::storage::volume::Volume;
 use crate::vm::{CpuFeatures, HardwareVersion};
 use crate::{ByteCount, Labels, LocalName, Name, VcpuCount, VolumeId};
@@ -51,6 +52,9 @@ pub struct HostInventory {
     /// Detached volumes, sorted by id. The manager of a shared pool lists all of its volumes, and
     /// another host only those that it has made itself.
     pub volumes: Vec<Volume>,
+    /// The trash of the local pools, and of the shared pools that the host manages.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trash: Vec<TrashListing>,
     /// Set if the host is an account and region of a cloud.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud: Option<Box<CloudOffer>>,
@@ -80,6 +84,7 @@ impl HostInventory {
             labels: Labels::default(),
             address: None,
             volumes: Vec::new(),
+            trash: Vec::new(),
             cloud: None,
             is_shutting_down: false,
         }

@@ -190,6 +190,12 @@ pub const DISKS_MAX: usize = 16;
 /// Maximum number of volumes (disks not attached to a VM) on a host. At the limit, a user cannot
 /// detach a disk or keep the disks of a deleted VM, because both create volumes.
 pub const VOLUMES_PER_HOST_MAX: usize = 256;
+/// Encoded size of the trash that one host lists. Newer entries appear when older ones are gone.
+pub const TRASH_LISTING_BYTES_MAX: usize = 64 << 10;
+/// Trash entries that a host is told to purge at a time.
+pub const TRASH_PURGES_MAX: usize = 256;
+/// Longest time for which the trash keeps deleted data.
+pub const TRASH_RETENTION_MAX: Millis = Millis(365 * 86_400_000);
 /// Maximum number of storage pools in a cluster.
 pub const POOLS_MAX: usize = 64;
 /// Maximum length in bytes of a host's explanation why it cannot use a pool.

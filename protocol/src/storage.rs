@@ -7,4 +7,5 @@ pub mod image;
 pub mod missing;
 pub mod pool;
 pub mod replica;
+pub mod trash;
 pub mod volume;

@@ -4,7 +4,8 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
 
-use crate::{Generation, Millis, Name, Timestamp, VmId};
+use crate::storage::trash::TrashUse;
+use crate::{Generation, Millis, Name, ObjectId, Timestamp, VmId};
 
 mod address;
 mod cloud_init;
@@ -163,10 +164,11 @@ pub enum DiskOrigin {
     /// Like `Image`, but a user has given up the data of the VM's missing disks, so they are
     /// created again.
     Recreated,
+    /// The disks, firmware state and snapshots come from this trash entry.
+    Trash(ObjectId, TrashUse),
 }
 
-/// Selects the disks that a host keeps when a VM is removed from it. The kept disks become
-/// standalone volumes.
+/// Selects the disks that a host keeps when a VM is removed from it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum DiskRetention {
     /// The host deletes all disks that are attached to the VM. It keeps disks that were detached
@@ -177,7 +179,8 @@ pub enum DiskRetention {
     /// When the VM is removed, the host keeps the disks that were attached from existing volumes,
     /// and the disks that were detached earlier. It deletes the VM's other disks.
     Volumes,
-    /// The host keeps all disks and the firmware state. Used after a failover, and on request.
+    /// The host keeps all disks and the firmware state. The disks of a VM that a user has deleted
+    /// become volumes. Otherwise, as after a failover, all of it stays together in the trash.
     All,
 }
 

@@ -106,7 +106,8 @@ impl Soak {
             Ok(Some(Ok(())))
         });
         settled.flatten().and_then(|()| monitor.await_writes()).context(title.to_owned())?;
-        workload::delete_leftover_volumes(lab)
+        // The trash would look like a leak of disk space.
+        lab.cli().run_line("trash purge --all").map(drop)
     }
 }
 

@@ -487,6 +487,7 @@ impl VmReconciler {
             && self.shutdown.as_mut().is_some_and(ShutdownTimer::poll_repeat);
         let (next, step) = match VmPhase::On.towards(self.goal()) {
             request @ (_, Some(VmStep::Shutdown)) if repeats_shutdown => request,
+            _ if self.must_take_from_trash() => VmPhase::Absent.towards(self.goal()),
             _ => self.state.towards(self.goal()),
         };
         if step.is_some_and(|step| self.storage_forbids(step) || self.host_shutdown_forbids(step)) {
@@ -494,6 +495,9 @@ impl VmReconciler {
         }
         if matches!(step, Some(VmStep::Shutdown | VmStep::Destroy)) {
             self.forced_off = self.state == VmPhase::Overdue;
+        }
+        if step == Some(VmStep::Prepare) {
+            self.storage.prepared_from = self.desired.origin;
         }
         self.enter(next);
         self.clear_retry_if_settled();
@@ -529,7 +533,7 @@ impl VmReconciler {
     pub fn is_settled(&self) -> bool {
         let is_known =
             !matches!(self.state, VmPhase::Unknown | VmPhase::Stopping | VmPhase::Overdue);
-        let is_busy = self.state.is_busy() || self.must_move_first();
+        let is_busy = self.state.is_busy() || self.must_move_first() || self.must_take_from_trash();
         is_known && !is_busy && self.state.towards(self.goal()).1.is_none()
     }
 

@@ -19,7 +19,8 @@ use super::lock_test::LockTest;
 use super::{CachedImage, PoolKey, StorageBackend};
 use crate::disk::progress::CopyObserver;
 use crate::disk::{
-    DiskLocation, StorageError, StorageResult, allocated_bytes, free_in, qemu_img, require_space,
+    DiskLocation, RETAINED, StorageError, StorageResult, allocated_bytes, available_in, free_in,
+    qemu_img, require_space,
 };
 use crate::files::{self, Fsync, make_dir};
 
@@ -115,7 +116,9 @@ impl StorageBackend for DirectoryBackend {
     fn space(&self) -> StorageResult<PoolSpace> {
         let taken = allocated_by_disks(&self.root).map_err(failed("measure", &self.root))?;
         let free = free_in(&self.root).map_err(failed("measure", &self.root))?;
-        Ok(PoolSpace { capacity: ByteCount(free + taken), free: ByteCount(free) })
+        let available = available_in(&self.root).map_err(failed("measure", &self.root))?;
+        let capacity = ByteCount(free + taken);
+        Ok(PoolSpace { capacity, free: ByteCount(available).min(capacity) })
     }
 
     fn test_locks(&self, is_manager: bool) -> LockSupport {
@@ -196,6 +199,13 @@ impl StorageBackend for DirectoryBackend {
         qemu_img::flatten(&self.path(key))
     }
 
+    fn rebase(&self, key: &PoolKey, base: &CachedImage) -> StorageResult<()> {
+        let path = self.path(key);
+        let (image, base) = self.backing(&path, base)?;
+        qemu_img::set_backing_file(&path, &image, &base)?;
+        File::open(&path).and_then(|file| file.sync_all()).map_err(failed("write", &path))
+    }
+
     fn rename(&self, from: &PoolKey, to: &PoolKey) -> StorageResult<()> {
         let (from, to) = (self.path(from), self.new_path(to)?);
         // NFS has no `RENAME_NOREPLACE`.
@@ -207,7 +217,9 @@ impl StorageBackend for DirectoryBackend {
 
     fn remove(&self, key: &PoolKey) -> StorageResult<()> {
         let path = self.path(key);
-        files::remove(&path).map_err(failed("remove", &path))
+        let is_dir = path.symlink_metadata().is_ok_and(|found| found.is_dir());
+        let removed = if is_dir { files::remove_all(&path) } else { files::remove(&path) };
+        removed.map_err(failed("remove", &path))
     }
 
     fn remove_folder(&self, folder: &str) -> StorageResult<()> {
@@ -277,7 +289,8 @@ fn failed(verb: &str, path: &Path) -> impl Fn(io::Error) -> StorageError {
 pub(crate) fn allocated_by_disks(vms: &Path) -> io::Result<u64> {
     let mut sum = 0;
     // Search two levels: VM disks and volumes are in `vms/*/`, and replicas are in `vms/*/*/`.
-    for dir in entries(vms)? {
+    // Retained disks are in no VM's reservation, and are never evicted.
+    for dir in entries(vms)?.into_iter().filter(|dir| !dir.ends_with(RETAINED)) {
         let files = entries(&dir).unwrap_or_default();
         let deeper: Vec<_> = files.iter().flat_map(|it| entries(it).unwrap_or_default()).collect();
         for file in files.into_iter().chain(deeper) {

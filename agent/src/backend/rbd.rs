@@ -109,6 +109,10 @@ impl StorageBackend for RbdBackend {
         Ok(files.map(|file| replace_suffix(file, ".raw", ".qcow2")).collect())
     }
 
+    fn list_records(&self, folder: &str) -> StorageResult<Vec<String>> {
+        self.pool.keys(&record_object(folder))
+    }
+
     fn size(&self, key: &PoolKey) -> StorageResult<Option<ByteCount>> {
         self.image(key).size_if_found()
     }

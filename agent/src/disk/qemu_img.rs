@@ -131,6 +131,21 @@ pub(crate) fn snapshot_base(path: &Path) -> StorageResult<Option<PathBuf>> {
     Ok(info.get("snapshots").and(info["full-backing-filename"].as_str()).map(PathBuf::from))
 }
 
+/// Whether QEMU cannot read the inactive disk at `path`, or has marked it as corrupt.
+pub(crate) fn is_corrupt(path: &Path) -> bool {
+    query(&["info"], path).map_or(true, |info| info["format-specific"]["data"]["corrupt"] == true)
+}
+
+/// Whether the inactive disk at `path` is known to be an overlay on an NBD export.
+pub(crate) fn is_backed_by_nbd(path: &Path) -> bool {
+    has_backing_file(path).unwrap_or(false)
+        && query(&["info"], path).is_ok_and(|info| {
+            info["backing-filename"]
+                .as_str()
+                .is_some_and(|it| !it.starts_with('/') && it.contains("nbd"))
+        })
+}
+
 /// Estimates the bytes needed for a copy of the disk at `path`, which may be in use. The copy of an
 /// adopted disk includes the data of its backing files.
 pub(crate) fn copy_bytes(path: &Path) -> u64 {

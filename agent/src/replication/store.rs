@@ -36,6 +36,7 @@ use novacron_protocol::storage::image::ImageFile;
 use novacron_protocol::storage::replica::{
     ReplicaFile, ReplicaFileRole, ReplicaVersion, ReplicationSide,
 };
+use novacron_protocol::storage::trash::{TrashKind, TrashPart, derived_id};
 use novacron_protocol::vm::{DiskOrigin, TargetState};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
@@ -87,7 +88,7 @@ struct StoreState {
     /// VMs that are failing over to this host. Their disk replicas must be kept, because the VMs
     /// will start from them.
     promoting: BTreeSet<VmId>,
-    /// The VMs in `wanted` whose disk replicas must be turned into volumes, with their projects.
+    /// The VMs in `wanted` whose disk replicas must be kept in the trash, with their projects.
     retaining: BTreeMap<VmId, Option<Name>>,
     /// VMs whose replica files are locked.
     busy: BTreeSet<VmId>,
@@ -146,7 +147,7 @@ impl ReplicaStore {
     }
 
     /// Periodically retries loading the disk replicas that could not be read because their file
-    /// system was not mounted. Also retries turning replicas into volumes.
+    /// system was not mounted. Also retries setting replicas aside.
     pub(crate) async fn monitor_mounts(self) {
         loop {
             sleep(MOUNT_POLL).await;
@@ -255,18 +256,18 @@ impl ReplicaStore {
         watched::publish(&self.timestamps, state.timestamps());
     }
 
-    /// Deletes the disk replicas that this host no longer needs. A replica that is locked by a
+    /// Trashes the disk replicas that this host no longer needs. A replica that is locked by a
     /// running transfer is deleted later, when that transfer ends.
     fn clear(&self) {
         for vm in self.files.replicated() {
             let Some(lock) = self.try_lock(vm, |state| !state.needs(vm)) else { continue };
-            if let Err(error) = self.remove(&lock) {
+            if let Err(error) = self.move_to_trash(&lock, None, false) {
                 tracing::warn!(%vm, %error, "cannot remove unneeded replica");
             }
         }
     }
 
-    /// Turns disk replicas into volumes as requested by the control plane. Skips a replica from
+    /// Sets disk replicas aside as requested by the control plane. Skips a replica from
     /// which its VM is about to start.
     fn retain_pending(&self) {
         let retaining = self.state.lock().retaining.clone();
@@ -275,24 +276,35 @@ impl ReplicaStore {
                 state.retaining.contains_key(&vm) && !state.promoting.contains(&vm)
             };
             let Some(lock) = self.try_lock(vm, is_due) else { continue };
-            if let Err(error) = self.retain_and_remove(&lock, project.as_ref()) {
-                tracing::warn!(%vm, %error, "cannot turn replica into volumes");
+            if let Err(error) = self.move_to_trash(&lock, project, true) {
+                tracing::warn!(%vm, %error, "cannot set replica aside");
             }
         }
     }
 
-    /// Moves the remaining committed files out of a disk replica, then removes the replica.
-    fn retain_and_remove(&self, lock: &ReplicaLock, project: Option<&Name>) -> StorageResult<()> {
-        self.apply_patches(lock.vm)?;
-        let committed = self.manifest(lock.vm)?.map(|it| it.files).unwrap_or_default();
-        for (file, number) in &committed {
-            let dir = self.files.replica_dir(lock.vm, file.pool.as_ref())?;
-            self.files.retain_replica_file(
-                lock.vm,
-                project,
-                file,
-                &dir.join(numbered(*number, file)),
-            )?;
+    /// Moves the remaining committed files of a replica to the trash, then removes the replica.
+    fn move_to_trash(
+        &self,
+        lock: &ReplicaLock,
+        project: Option<Name>,
+        is_kept: bool,
+    ) -> StorageResult<()> {
+        let save = || {
+            self.apply_patches(lock.vm)?;
+            let Some(manifest) = self.manifest(lock.vm)? else { return Ok(()) };
+            // Two hosts can have replicas at the same point.
+            let id = derived_id(manifest.point.as_uuid(), &manifest.received_at.0.to_le_bytes());
+            let part = TrashPart::new(ObjectId::from_uuid(id), TrashKind::Replica);
+            let files =
+                manifest.files.iter().map(|(file, number)| (file.clone(), numbered(*number, file)));
+            self.files.trash_replica(lock.vm, TrashPart { project, is_kept, ..part }, files)
+        };
+        match save() {
+            // The replica's pool may have been deleted.
+            Err(StorageError::Refused(error)) if !is_kept => {
+                tracing::warn!(vm = %lock.vm, error, "deleting a replica that cannot move to the trash");
+            }
+            saved => saved?,
         }
         self.remove(lock).map_err(disk)
     }
@@ -617,7 +629,7 @@ impl ReplicaStore {
         };
         self.apply_patches(vm.id)?;
         for (file, number) in &manifest.files {
-            // Disks that were removed from the VM's spec become volumes below.
+            // Disks that were removed from the VM's spec are set aside below.
             let Some((_, target)) = targets.iter().find(|(its, _)| its == file) else { continue };
             let dir = self.files.replica_dir(vm.id, file.pool.as_ref())?;
             if file.role == ReplicaFileRole::Tpm {
@@ -628,13 +640,13 @@ impl ReplicaStore {
             let base = base.map(|image| (image, images.path(image.digest)));
             move_into_place(&dir.join(numbered(*number, file)), target, base)?;
         }
-        self.retain_and_remove(&lock, vm.project.as_ref())
+        self.move_to_trash(&lock, vm.project.clone(), true)
     }
 }
 
 impl StoreState {
     fn timestamps(&self) -> ReplicaTimes {
-        // Keep reporting a replica that is partly turned into volumes. Otherwise the control plane
+        // Keep reporting a replica that is partly set aside. Otherwise the control plane
         // would consider that work finished, and the remaining files would be deleted.
         let at = |vm| {
             self.manifests

@@ -7,7 +7,7 @@ use novacron_agent_core::{
 };
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
+use novacron_protocol::wire::agent::{Heartbeat, ToAgent, trash_room};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
@@ -29,6 +29,7 @@ use crate::migration::{MigrationQuery, MigrationRequest, SourceAttempt};
 use crate::network::client::NetworkReadiness;
 use crate::storage::capacity::{self, DiskCapacity};
 use crate::storage::layout;
+use crate::storage::trash;
 use crate::telemetry::collect::AssignedVms;
 
 /// Maximum queued events handled per event loop iteration. Handling them together lets a burst
@@ -59,8 +60,10 @@ impl Agent {
             self.trust_foreign_clusters(uplink);
             self.act();
             self.backups.sync(&self.core);
-            // A finished task may have turned a disk into a volume. Report the volume first.
-            if self.volumes_rx.has_changed().unwrap_or(false) {
+            // A finished task may have turned a disk into a volume or trash. Report that first.
+            if self.volumes_rx.has_changed().unwrap_or(false)
+                || self.trash_rx.has_changed().unwrap_or(false)
+            {
                 self.update_storage();
             }
             let replicas = self.replication.sync(&self.core);
@@ -97,6 +100,7 @@ impl Agent {
                 Some(request) = self.migrations_rx.recv() => self.handle_migration(request),
                 Ok(()) = self.pool_reports_rx.changed() => self.update_storage(),
                 Ok(()) = self.volumes_rx.changed() => self.update_storage(),
+                Ok(()) = self.trash_rx.changed() => self.update_storage(),
                 Ok(()) = self.mounts_rx.changed(), if !self.executor.calls.is_describing() => {
                     self.describe();
                 }
@@ -142,6 +146,8 @@ impl Agent {
             // Read the reports first, because they promise that certain volumes are listed.
             inventory.pool_reports.clone_from(&self.pool_reports_rx.borrow_and_update());
             inventory.volumes.clone_from(&self.volumes_rx.borrow_and_update());
+            inventory.trash =
+                trash::listings(&self.trash_rx.borrow_and_update(), trash_room(inventory));
         }
     }
 
@@ -541,7 +547,7 @@ impl Agent {
         }
         let cloud = self.executor.calls.cloud().map(|cloud| Box::new(cloud.offer()));
         let seen = || uplink.own_address().or_else(|| self.inventory.as_ref()?.address);
-        HostInventory {
+        let inventory = HostInventory {
             name: self.name.clone(),
             agent_version: novacron_daemon::version().to_owned(),
             capacity,
@@ -556,8 +562,13 @@ impl Agent {
             labels: self.config.labels.clone(),
             address: self.config.advertise.or_else(seen),
             volumes: self.volumes_rx.borrow().clone(),
+            trash: Vec::new(),
             cloud,
             is_shutting_down: self.core.is_shutting_down(),
+        };
+        HostInventory {
+            trash: trash::listings(&self.trash_rx.borrow(), trash_room(&inventory)),
+            ..inventory
         }
     }
 
@@ -576,7 +587,7 @@ impl Agent {
         blocking::detach(move || {
             for vm in home {
                 migration_cache.remove(vm);
-                let _ = files.mark_arrived(vm);
+                let _ = files.mark_arrived(vm).and_then(|()| files.record_tpm(vm));
             }
         });
     }

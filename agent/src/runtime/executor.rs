@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
+use novacron_protocol::storage::trash::TrashUse;
 use novacron_protocol::vm::{DiskOrigin, OneShotKind};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{Digest, VmId};
+use novacron_protocol::{Digest, ObjectId, VmId};
 use tokio_util::sync::CancellationToken;
 
 use super::calls::HypervisorCalls;
@@ -141,6 +142,11 @@ impl Executor {
                         vms.make_new_disks(&desired)?;
                     }
                     hypervisor.define(&spec)?;
+                    if matches!(desired.origin, DiskOrigin::Trash(..))
+                        && let Err(error) = vms.redefine_snapshots(vm, hypervisor)
+                    {
+                        tracing::warn!(%vm, %error, "cannot define the restored VM's snapshots");
+                    }
                     if has_files {
                         drift_check::record(&vms, hypervisor, vm, LiveState::Settled);
                     }
@@ -177,26 +183,29 @@ impl Executor {
                 self.calls.spawn(vm, async move { Box::pin(outbound.confirm(&desired)).await });
             }
             VmTask::Resume => self.calls.task(vm, move |hypervisor| hypervisor.resume(vm)),
-            VmTask::Remove(desired) => {
-                let (vms, migration_cache) =
-                    (self.vms.clone(), self.outbound.migration_cache().clone());
-                let restore_lock = self.restorer.file_lock(vm);
-                // Delete the VM's files without the hypervisor call timeout, because deleting large
-                // disks is slow.
-                let remove = move || {
-                    let _files = restore_lock.lock();
-                    migration_cache.salvage(vm, &vms.partial_disks(&desired));
-                    vms.release_retained(&desired)?;
-                    Ok(vms.remove(vm)?)
-                };
-                let copier = self.copier.clone();
-                let undefine = move |hypervisor: &dyn Hypervisor| {
-                    let _hold = copier.hold(vm);
-                    hypervisor.undefine(vm)
-                };
-                self.calls.task_then(vm, undefine, remove);
-            }
+            VmTask::Remove(desired) => self.remove(desired),
         }
+    }
+
+    fn remove(&mut self, desired: Arc<DesiredVm>) {
+        let (vm, copier, removed) = (desired.id, self.copier.clone(), Arc::clone(&desired));
+        let undefine = move |hypervisor: &dyn Hypervisor| {
+            let _hold = copier.hold(vm);
+            if copier.vms.keeps_snapshots(&removed) {
+                copier.vms.release_snapshots(vm, hypervisor)?;
+            }
+            hypervisor.undefine(vm)
+        };
+        let (vms, migration_cache) = (self.vms.clone(), self.outbound.migration_cache().clone());
+        let restore_lock = self.restorer.file_lock(vm);
+        // Deleting large disks is slow, so it runs without the timeout of hypervisor calls.
+        let remove = move || {
+            let _files = restore_lock.lock();
+            migration_cache.salvage(vm, &vms.partial_disks(&desired));
+            vms.release_retained(&desired)?;
+            Ok(vms.remove(vm)?)
+        };
+        self.calls.task_then(vm, undefine, remove);
     }
 
     /// Starts checking the domain of `vm` for changes made outside NovaCron.
@@ -314,6 +323,11 @@ impl Executor {
                 DiskOrigin::Image => vms.run_blocking(&desired, check_disks).await,
                 DiskOrigin::Recreated => Ok(TaskOutcome::Done),
                 DiskOrigin::Backup => Ok(restored.await),
+                DiskOrigin::Trash(entry, mode) => {
+                    let source = (entry, mode);
+                    Box::pin(restore_from_trash(copier, &*blobs, &desired, source, &cancellation))
+                        .await
+                }
                 DiskOrigin::Vm(source) if replica_store.is_from_peer(source) => {
                     let (vm, images) = (Arc::clone(&desired), Arc::clone(&images));
                     let copied = blocking::run(move || replica_store.copy_to(source, &vm, &images));
@@ -376,7 +390,7 @@ impl Executor {
             if outcome == TaskOutcome::Done
                 && let Err(error) = blocking::run(move || vms.mark_departed(vm)).await
             {
-                tracing::warn!(%vm, %error, "the migrated VM's old disks will be kept as volumes");
+                tracing::warn!(%vm, %error, "the migrated VM's old disks will be kept in the trash");
             }
             outcome
         });
@@ -402,6 +416,33 @@ fn check_disks(vms: &VmFiles, vm: &DesiredVm) -> StorageResult<TaskOutcome> {
         disks: missing.iter().map(PoolDisk::name_or_root).collect(),
         reason: lost_disk(first).to_string(),
     }))
+}
+
+/// Takes the disks of `vm` from a trash entry, after downloading the image that its root disk needs.
+async fn restore_from_trash(
+    copier: DiskCopier,
+    blobs: &impl BlobSource,
+    vm: &Arc<DesiredVm>,
+    source: (ObjectId, TrashUse),
+    cancellation: &CancellationToken,
+) -> StorageResult<TaskOutcome> {
+    copier.vms.record_bases(vm).await?;
+    match cancellation.run_until_cancelled(copier.images.ensure_all(vm, blobs)).await {
+        None => return Ok(TaskOutcome::Abandoned),
+        Some(fetched) => fetched?,
+    }
+    let (vm, cancellation) = (Arc::clone(vm), cancellation.clone());
+    let done = blocking::run_long(move || {
+        let DiskCopier { vms, images, hypervisor, .. } = &copier;
+        match vms
+            .restore_from_trash(&vm, source, images, &**hypervisor, &|| cancellation.is_cancelled())
+        {
+            Ok(()) => check_disks(vms, &vm),
+            Err(_) if cancellation.is_cancelled() => Ok(TaskOutcome::Abandoned),
+            Err(error) => Ok(error.into_outcome()),
+        }
+    });
+    done.await.unwrap_or_else(|error| Ok(TaskOutcome::Unavailable(error.to_string())))
 }
 
 /// Downloads a VM's images and creates its disks.

@@ -12,12 +12,14 @@ mod disks;
 mod firmware;
 mod metadata;
 mod moved;
+mod removal;
 mod replicas;
 mod restored;
-mod retained;
 mod saved_snapshots;
 mod scratch;
 mod shared;
+mod trashed;
+mod undelete;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -44,6 +46,7 @@ use crate::network::config::bridge_name;
 use crate::storage::cloud_init;
 use crate::storage::images::ImageStore;
 use crate::storage::pools::StoragePools;
+use crate::storage::trash::Trash;
 use crate::storage::volumes::VolumeStore;
 
 pub(crate) use disks::{CopyPlan, lost_disk};
@@ -65,9 +68,6 @@ pub struct VmFiles {
 /// reach it, because virtlogd rotates at 2 MiB.
 const CONSOLE_LOG_BYTES_MAX: u64 = 8 << 20;
 const DISK: &str = "disk.qcow2";
-/// A root disk that is kept after its VM is deleted becomes a volume. The volume's name ends with
-/// this suffix.
-const ROOT: &str = "root";
 const SEED: &str = "seed.iso";
 /// File name of the UEFI variable store.
 const NVRAM: &str = "nvram.fd";
@@ -77,6 +77,12 @@ const CONSOLE: &str = "console.log";
 /// Name of the file that holds a migrated VM's console output from its previous host.
 const CONSOLE_BEFORE: &str = "console.before";
 const COPYING: &str = "copying";
+/// Name of the record in a shared pool with the firmware state and snapshot metadata.
+const STATE: &str = "state";
+/// Directory of the snapshots' firmware state.
+const SNAPSHOTS: &str = "snapshots";
+/// File name of the snapshot metadata while libvirt does not hold it.
+const SAVED_SNAPSHOTS: &str = "saved-snapshots";
 
 impl VmFiles {
     /// Opens VM storage in `dir`, creating `dir` if needed. The list of previously used
@@ -144,6 +150,11 @@ impl VmFiles {
     /// Returns this host's detached volumes.
     pub fn volumes(&self) -> &VolumeStore {
         &self.volumes
+    }
+
+    /// Returns this host's trash.
+    pub fn trash(&self) -> &Trash {
+        &self.volumes.trash
     }
 
     /// Resolves `vm` to a domain spec with local paths.
@@ -364,7 +375,7 @@ impl VmFiles {
         // The `arriving` marker remains if the control plane completed the handover, so the marker
         // alone does not prove that the disks are incomplete.
         let is_partial = self.is_arriving(vm.id) && !self.was_resident(vm.id);
-        if !is_partial || vm.retention == DiskRetention::All {
+        if !is_partial || vm.retention == DiskRetention::All || vm.trash.is_some() {
             return Vec::new();
         }
         let data = vm.spec.disks.iter().filter(|disk| is_deleted_with_vm(vm, disk));
@@ -557,7 +568,3 @@ fn disk(error: io::Error) -> StorageError {
 
 #[cfg(test)]
 mod tests;
-
-const RETAINED: &str = "retained";
-
-const STATE: &str = "state";

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::capacity::with_hysteresis;
 use super::copy::DiskCopier;
 use super::pools::PoolFault;
+use super::trash;
 use crate::blocking;
 use crate::disk::{StorageError, StorageResult};
 
@@ -74,6 +75,7 @@ impl PoolMonitor {
         let (files, is_wanted) = (&self.copier.vms, |id| set.pools.iter().any(|it| it.id == id));
         files.dirs().configure(&set.pools);
         files.volumes().forget_removed_pools();
+        files.trash().handle_desired(set);
         let gone: Vec<ObjectId> = self.tasks.keys().copied().filter(|id| !is_wanted(*id)).collect();
         for (_, task) in gone.iter().filter_map(|id| self.tasks.remove(id)) {
             task.abort();
@@ -109,10 +111,19 @@ impl Drop for PoolMonitor {
 
 impl PoolWorker {
     async fn run(self: Arc<Self>) {
-        if self.desired.borrow().backend.is_shared() {
-            tokio::join!(self.check(), self.list_and_measure(), self.remove(), self.save_states());
+        let DesiredPool { name, backend, .. } = self.desired.borrow().clone();
+        let interval = backend.path().map_or(CEPH_INTERVAL, |_| trash::DIRECTORY_INTERVAL);
+        let trash = self.copier.vms.trash().clone().maintain(Some(name), interval);
+        if backend.is_shared() {
+            tokio::join!(
+                self.check(),
+                trash,
+                self.list_and_measure(),
+                self.remove(),
+                self.save_states()
+            );
         } else {
-            self.check().await;
+            tokio::join!(self.check(), trash);
         }
     }
 

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::limits::{NAME_LEN_MAX, VOLUMES_PER_HOST_MAX};
+use novacron_protocol::storage::trash::{TrashKind, TrashPart, TrashedDisk};
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
-use novacron_protocol::{ByteCount, Name, VolumeId};
+use novacron_protocol::{ByteCount, Name, ObjectId, VolumeId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -21,6 +22,7 @@ use uuid::Uuid;
 use crate::backend::{PoolDisk, PoolKey};
 use crate::disk::{StorageError, StorageResult, qemu_img};
 use crate::storage::pools::StoragePools;
+use crate::storage::trash::{Trash, TrashRecord};
 use crate::watched;
 
 /// The volumes in this host's pools.
@@ -30,6 +32,7 @@ pub struct VolumeStore {
     listed: Arc<watch::Sender<Vec<Volume>>>,
     by_pool: Arc<Mutex<BTreeMap<Option<Name>, PoolVolumes>>>,
     moves: transfer::VolumeMoves,
+    pub(super) trash: Trash,
 }
 
 /// The volumes of one pool that this host reports.
@@ -44,10 +47,13 @@ struct PoolVolumes {
 
 const DIR: &str = "volumes";
 const ENDING: &str = ".qcow2";
+/// Name of a volume within its trash entry.
+const TRASHED: &str = "volume.qcow2";
 
 impl VolumeStore {
     pub(crate) fn open(dirs: Arc<StoragePools>) -> Self {
-        Self { dirs, listed: Arc::default(), by_pool: Arc::default(), moves: Arc::default() }
+        let trash = Trash::open(Arc::clone(&dirs));
+        Self { dirs, trash, listed: Arc::default(), by_pool: Arc::default(), moves: Arc::default() }
     }
 
     /// Lists the volumes in local pools again, after pools were mounted or unmounted.
@@ -73,9 +79,19 @@ impl VolumeStore {
         &self,
         disk: &PoolDisk,
         project: Option<&Name>,
+        names: (&Name, &str),
+    ) -> StorageResult<()> {
+        self.detach_as(VolumeId::from_uuid(Uuid::now_v7()), disk, project, names)
+    }
+
+    /// Like [`Self::detach`], with the id for the volume.
+    pub(crate) fn detach_as(
+        &self,
+        id: VolumeId,
+        disk: &PoolDisk,
+        project: Option<&Name>,
         (vm, name): (&Name, &str),
     ) -> StorageResult<()> {
-        let id = VolumeId::from_uuid(Uuid::now_v7());
         let key = PoolKey::new(DIR, file_name(id, &name_of(vm, name), project));
         disk.backend.rename(&disk.key, &key)?;
         self.handle_change(disk.pool.as_ref(), Some(id));
@@ -119,9 +135,40 @@ impl VolumeStore {
                 disk.backend.remove(&disk.key)?;
                 (*id, disk)
             }
+            VolumeRequest::Trash { id } => (*id, self.move_to_trash(*id)?),
+            VolumeRequest::Restore(volume) => (volume.id, self.restore(volume)?),
         };
         self.handle_change(disk.pool.as_ref(), Some(id));
         Ok(())
+    }
+
+    fn move_to_trash(&self, id: VolumeId) -> StorageResult<PoolDisk> {
+        let (Volume { name, size, pool, project, .. }, disk) = self.locate(id)?;
+        let part = TrashPart {
+            name: Some(name),
+            project,
+            disks: vec![TrashedDisk { name: None, size, volume: None }],
+            ..TrashPart::new(ObjectId::from_uuid(id.as_uuid()), TrashKind::Volume)
+        };
+        self.trash.put(
+            pool.as_ref(),
+            TrashRecord::new(part),
+            &[(disk.clone(), TRASHED.to_owned())],
+        )?;
+        Ok(disk)
+    }
+
+    fn restore(&self, volume: &Volume) -> StorageResult<PoolDisk> {
+        let entry = ObjectId::from_uuid(volume.id.as_uuid());
+        self.trash.take(volume.pool.as_ref(), entry, |backend, record| {
+            self.check_limit()?;
+            let to = self.disk_of(volume)?.key;
+            record
+                .files(backend)?
+                .iter()
+                .try_for_each(|file| backend.rename(&record.key(file), &to))
+        })?;
+        Ok(self.locate(volume.id)?.1)
     }
 
     fn check_limit(&self) -> StorageResult<()> {
@@ -222,7 +269,7 @@ impl VolumeStore {
     }
 
     /// Returns the virtual size of a volume, or zero if it is unreadable.
-    fn size_of(&self, disk: &PoolDisk) -> ByteCount {
+    pub(super) fn size_of(&self, disk: &PoolDisk) -> ByteCount {
         let size = match disk.location().file().filter(|path| path.is_symlink()) {
             // Read the size with a timeout: a symlinked disk can be on any file system, including
             // a hung one.

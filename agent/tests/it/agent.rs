@@ -90,6 +90,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         action: None,
         origin: DiskOrigin::Image,
         retention: DiskRetention::DetachedOnly,
+        trash: None,
         ports: Vec::new(),
         cluster_move: None,
         claim: None,

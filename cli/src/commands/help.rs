@@ -10,7 +10,7 @@ type Headings = [(&'static str, &'static str)];
 const ROOT: &Headings = &[
     ("Daily work", "vm image host backup operation top dashboard doctor"),
     ("Manifests and resources of any kind", "apply diff get delete"),
-    ("Storage and networks", "pool volume repository network security-group"),
+    ("Storage and networks", "pool volume trash repository network security-group"),
     ("Automation", "group schedule inventory completions"),
     ("Monitoring", "alert event metrics audit dwcp support-bundle"),
     ("Capacity", "rebalance forecast what-if usage"),

@@ -65,7 +65,7 @@ pub(crate) enum HostCommand {
         /// Name or ID of the host
         host: String,
         /// Also fail over VMs that do not have high availability enabled; those without a replica
-        /// start from their images. If the host returns, the old disks become volumes
+        /// start from their images. If the host returns, the old disks stay in the trash
         #[arg(long)]
         all: bool,
     },

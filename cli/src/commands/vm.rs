@@ -44,6 +44,7 @@ use super::resource::{self, parse_label};
 use super::scheduling::cloud;
 use crate::commands::federation::migrate::{self, MappingArgs};
 use crate::commands::storage::disk_move::DestinationPool;
+use crate::commands::storage::trash;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::resolve;
@@ -240,13 +241,14 @@ pub(crate) enum VmCommand {
         /// Name or ID of the VM
         vm: String,
     },
-    /// Replace a VM's missing disks from its replica or a backup, or with empty disks
+    /// Replace a VM's missing disks, or make a deleted VM again from its kept disks
     ///
     /// A host notices a missing disk when the VM starts. Without --from, this lists the choices and
     /// changes nothing. A replica or backup that you pass over is kept.
     #[command(after_help = "Examples:
   novacron vm recover db1
-  novacron vm recover db1 --from backup")]
+  novacron vm recover db1 --from backup
+  novacron vm recover db1 --from trash    # also after `vm delete --keep-disks`")]
     Recover(recover::RecoverArgs),
     /// Manage VM snapshots
     #[command(subcommand)]
@@ -278,7 +280,7 @@ pub(crate) enum VmCommand {
         #[command(flatten)]
         detach: Detach,
     },
-    /// Delete a VM and its disks
+    /// Delete a VM, and move it to the trash
     #[command(after_help = "Examples:
   novacron vm delete web1
   novacron vm delete db1 --keep-disks    # `novacron volume list` shows them")]
@@ -286,8 +288,10 @@ pub(crate) enum VmCommand {
         #[command(flatten)]
         vms: VmSelector,
         /// Keep the VM's disks as volumes on its host
-        #[arg(long)]
+        #[arg(long, conflicts_with = "purge")]
         keep_disks: bool,
+        #[command(flatten)]
+        purge: trash::Purge,
         #[command(flatten)]
         detach: Detach,
     },
@@ -499,8 +503,8 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::BootOrder(args) => hardware::boot_order(invocation, &args),
         VmCommand::Nic(command) => nic::run(invocation, command),
         VmCommand::Disk(command) => disk::run(invocation, command),
-        VmCommand::Delete { vms, keep_disks, detach } => {
-            let query = if keep_disks { "?keep_disks=true" } else { "" };
+        VmCommand::Delete { vms, keep_disks, purge, detach } => {
+            let query = if keep_disks { "?keep_disks=true" } else { purge.query() };
             let change = |target: &str| client.delete(&format!("{target}{query}"))?.json();
             vms.change(invocation, detach, change)
         }
@@ -623,6 +627,7 @@ fn summary(invocation: &Invocation, name: &Name, operation: &OperationView) -> C
             Ok(format!("{name} has migrated to another cluster ({took})\n"))
         }
         Err(error) if error.is(ProblemCode::NotFound) => {
+            trash::mention(invocation.client()?, operation.meta.id);
             Ok(format!("{name} is deleted ({took})\n"))
         }
         Err(error) => Err(error.into()),

@@ -20,6 +20,7 @@ mod references;
 mod scheduling;
 mod token;
 mod transaction;
+mod trash;
 mod user;
 mod vm;
 
@@ -134,6 +135,7 @@ impl Transaction<'_> {
             Command::Rebalance(command) => self.execute_rebalance(command),
             Command::Repository(command) => self.execute_repository(command),
             Command::Schedule(command) => self.execute_schedule(command),
+            Command::Trash(command) => self.execute_trash(command),
             Command::Upgrade(command) => self.execute_upgrade(command),
             Command::Pki(command) => self.execute_pki(command),
             Command::Vm(command) => self.execute_vm(command),

@@ -21,6 +21,7 @@ mod pki;
 mod rebalance;
 mod repository;
 mod schedule;
+mod trash;
 mod upgrade;
 mod vm;
 
@@ -46,6 +47,7 @@ pub use self::pki::PkiCommand;
 pub use self::rebalance::RebalanceCommand;
 pub use self::repository::{CatalogChange, RepositoryCommand, TaskSummary};
 pub use self::schedule::ScheduleCommand;
+pub use self::trash::TrashCommand;
 pub use self::upgrade::{MemberRelease, UpgradeCommand, UpgradeProgress};
 pub use self::vm::{BootTestRequest, NewClone, NewVm, StartPolicy, VmCommand};
 pub use crate::resources::actor::Actor;
@@ -55,6 +57,7 @@ pub use crate::resources::vm::action::VmAction;
 use crate::resources::vm::cluster_move::MoveCommand;
 use crate::resources::{AnyManifest, Kind, ResourceId};
 pub use crate::store::Manifest;
+use crate::store::Spec as _;
 
 /// A change to the replicated state.
 ///
@@ -82,6 +85,7 @@ pub enum Command {
     Schedule(ScheduleCommand),
     Upgrade(UpgradeCommand),
     Federation(FederationCommand),
+    Trash(TrashCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -190,6 +194,14 @@ impl Command {
                 | UpgradeCommand::RollBack
                 | UpgradeCommand::Progress { .. },
             ) => Version::FIRST,
+            Self::Trash(TrashCommand::RestoreVm { vm, .. }) => vm.spec.version(),
+            Self::Trash(
+                TrashCommand::RestoreInPlace { .. }
+                | TrashCommand::RestoreBackup { .. }
+                | TrashCommand::Purge { .. }
+                | TrashCommand::SetRetention(_)
+                | TrashCommand::Age(_),
+            ) => Version::FIRST,
             Self::Federation(_) => Version::FEDERATION,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
@@ -222,7 +234,7 @@ macro_rules! impl_from {
 }
 impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand));
 impl_from!(Backup(BackupCommand), Key(KeyCommand), Rebalance(RebalanceCommand));
-impl_from!(Repository(RepositoryCommand), Federation(FederationCommand));
+impl_from!(Repository(RepositoryCommand), Federation(FederationCommand), Trash(TrashCommand));
 impl_from!(Image(ImageCommand), Pki(PkiCommand), Login(LoginCommand), Operation(OperationCommand));
 
 /// Raft commands that register VM boot images and track where their data is stored.

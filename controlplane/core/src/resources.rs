@@ -17,6 +17,7 @@ pub mod request;
 pub mod restore;
 pub mod scheduling;
 pub mod token;
+pub mod trash;
 pub mod user;
 pub mod vm;
 

@@ -27,12 +27,14 @@ pub mod sealed;
 pub mod selection;
 mod site;
 pub mod snapshot;
+mod trash;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
 use novacron_protocol::cluster::upgrade::Upgrade;
+use novacron_protocol::encoding::tagged::is_default;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide,
 };
@@ -69,6 +71,7 @@ use crate::resources::scheduling::rebalance::RebalancerState;
 use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::scheduling::usage::UsageLedger;
 use crate::resources::token::Token;
+use crate::resources::trash::Trash;
 use crate::resources::user::User;
 use crate::resources::vm::cluster_move::FinishedMove;
 use crate::resources::vm::replica::Replica;
@@ -119,6 +122,8 @@ pub struct State {
     /// `finished_moves`, they stay after the source has forgotten them or is no longer a peer.
     #[serde(skip_serializing_if = "Vector::is_empty")]
     pub(crate) ended_incoming_moves: Vector<(ClusterId, OperationId)>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) trash: Trash,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -482,6 +487,7 @@ impl State {
             vms,
             replicas,
             pools: self.desired_pools(host),
+            purges: self.desired_purges(host),
             foreign_clusters: self.foreign_trust_on(host.meta.id),
             cloud: self.desired_cloud(host),
             schedules: self.desired_schedules(host.meta.id),
@@ -506,7 +512,7 @@ impl State {
         self.vm(report.vm).is_some_and(|vm| vm.is_replica_update(host, &report.status))
     }
 
-    /// Whether `host` has yet to turn its disk replica of `vm` into volumes.
+    /// Whether `host` has yet to set its disk replica of `vm` aside.
     pub(crate) fn is_retaining_replica(&self, host: HostId, vm: VmId) -> bool {
         self.host(host).is_some_and(|host| host.status.retained_replicas.contains_key(&vm))
     }

@@ -137,6 +137,16 @@ impl RequestContext {
         random::uuid(self.api.clock.timestamp())
     }
 
+    /// Takes the parameter `purge` of a deletion, which needs the permission to purge the trash.
+    pub(crate) fn purge_flag(&mut self) -> Result<bool, ApiError> {
+        let purge = self.params.flag("purge")?;
+        if purge {
+            let state = self.api.cluster.state();
+            self.caller.require(&state, Verb::Delete, AccessKind::Trash, Some(self.project()))?;
+        }
+        Ok(purge)
+    }
+
     pub(crate) fn new_operation(&self) -> OperationId {
         OperationId::from_uuid(self.new_id())
     }

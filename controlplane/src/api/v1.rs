@@ -60,6 +60,7 @@ pub(super) fn routes() -> RouteTable {
         image::import::group(),
         storage::pool::group(),
         storage::volume::group(),
+        storage::trash::group(),
         vm::group(),
         scheduling::group::group(),
         scheduling::capacity::group(),

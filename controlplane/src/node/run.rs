@@ -54,6 +54,7 @@ use crate::tasks::maintenance::MaintenanceContext;
 use crate::tasks::rebalance::RebalanceService;
 use crate::tasks::resync::HostResyncer;
 use crate::tasks::schedule::ClusterActions;
+use crate::tasks::trash::TrashTimer;
 use crate::tasks::upgrade::UpgradeService;
 use crate::tasks::volume_move::VolumeMover;
 use crate::telemetry::Telemetry;
@@ -281,6 +282,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     };
     tokio::spawn(tasks.clone().run(resyncer));
+    tokio::spawn(tasks.clone().run(TrashTimer { cluster: cluster.clone(), clock }));
     tokio::spawn(tasks.clone().run(VolumeMover {
         cluster: cluster.clone(),
         peers: peers.clone(),

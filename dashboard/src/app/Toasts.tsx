@@ -10,11 +10,12 @@ export function Toasts() {
   const items = toasts.useValue();
   return createPortal(
     <section className="toasts" aria-label="Notifications" aria-live="polite">
-      {items.map(({ id, text, tone }) => (
+      {items.map(({ id, text, tone, undo }) => (
         <Notice
           key={id}
           tone={tone}
-          action={
+          action={<>
+{undo && <Button small onClick={() => { dismissToast(id); undo(); }}>Undo</Button>}
             <Button
               variant="ghost"
               small
@@ -22,7 +23,7 @@ export function Toasts() {
               icon={X}
               aria-label="Dismiss"
               onClick={() => dismissToast(id)}
-            />
+            /></>
           }
         >
           {text}

@@ -24,6 +24,7 @@ const shellPages: RouteObject[] = [
   page("images", () => import("~/pages/images/ImagesPage")),
   page("pools", () => import("~/pages/volumes/PoolsPage")),
   page("volumes", () => import("~/pages/volumes/VolumesPage")),
+  page("trash", () => import("~/pages/trash/TrashPage")),
   page("backups", () => import("~/pages/backups/BackupListPage")),
   page("backups/repositories", () => import("~/pages/backups/repositories/RepositoriesPage")),
   page("backups/coverage", () => import("~/pages/backups/CoveragePage")),

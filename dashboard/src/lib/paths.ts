@@ -23,6 +23,7 @@ export const paths = {
   networks: () => "/networks",
   network: (name: string) => `/networks/${name}`,
   volumes: () => "/volumes",
+  trash: () => "/trash",
   backups: (tab?: string) => join("backups", tab),
   backup: (backup: ProjectObject) => join("backups", backup.project, backup.name),
   schedules: () => "/schedules",

@@ -7,10 +7,11 @@ export type Tone = "neutral" | "ok" | "info" | "warn" | "danger";
 
 const TOASTS_MAX = 4;
 const VISIBLE_MS = 5000;
+const UNDO_MS = 15_000;
 let nextId = 0;
 
 /** The visible notifications, oldest first. */
-export const toasts = createStore<{ id: number; text: string; tone: Tone }[]>([]);
+export const toasts = createStore<{ id: number; text: string; tone: Tone; undo?: () => void }[]>([]);
 
 /** Removes a notification. */
 export function dismissToast(id: number) {
@@ -18,9 +19,9 @@ export function dismissToast(id: number) {
 }
 
 /** Shows a notification. Warnings and errors stay until they are dismissed. */
-export function toast(text: string, tone: Tone = "ok") {
+export function toast(text: string, tone: Tone = "ok", undo?: () => void) {
   const id = nextId++;
   const others = toasts.get().filter((it) => it.text !== text);
-  toasts.set([...others, { id, text, tone }].slice(-TOASTS_MAX));
-  if (tone !== "danger" && tone !== "warn") setTimeout(() => dismissToast(id), VISIBLE_MS);
+  toasts.set([...others, { id, text, tone, undo }].slice(-TOASTS_MAX));
+  if (tone !== "danger" && tone !== "warn") setTimeout(() => dismissToast(id), undo ? UNDO_MS : VISIBLE_MS);
 }

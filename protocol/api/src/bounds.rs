@@ -1,7 +1,7 @@
 //! The bounds of the fields of requests; see [`novacron_protocol::bounds`](mod@novacron_protocol::bounds).
 
 use novacron_protocol::types::bound::{ANY, between, line};
-use novacron_protocol::{ByteCount, limits};
+use novacron_protocol::{ByteCount, Millis, limits};
 
 use crate::backup::RestoreDestination;
 use crate::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs};
@@ -15,6 +15,7 @@ use crate::identity::api_token::CreateApiToken;
 use crate::image::PullImage;
 use crate::member::{AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
 use crate::token::{CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX};
+use crate::trash::TrashSettings;
 use crate::user::UserSpec;
 use crate::vm::CloneVm;
 use crate::volume::{ResizeVolume, VolumeSpec};
@@ -37,6 +38,7 @@ novacron_protocol::bounds! {
     RestoreDestination { disks in InPlace: between(0, limits::DISKS_MAX + 1), networks in NewVm: between(0, limits::NETWORKS_MAX) };
     VolumeSpec { size: between(ByteCount::mib(1), limits::DISK_MAX) };
     ResizeVolume { size: between(1, limits::DISK_MAX) };
+    TrashSettings { retention_ms: between(Millis::ZERO, limits::TRASH_RETENTION_MAX) };
     SetRecoveryKey {} parsed { public_key: ANY.format("age-recipient") };
     PullImage {} parsed { source: ANY.format("image-source"), checksum: ANY.format("checksum") };
     CloneVm {} parsed {

@@ -36,6 +36,7 @@ pub mod schedule;
 pub mod scheduling;
 pub mod search;
 pub mod token;
+pub mod trash;
 pub mod user;
 pub mod vm;
 pub mod volume;

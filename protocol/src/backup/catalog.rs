@@ -127,6 +127,16 @@ pub struct BackupDisk {
     pub size: ByteCount,
 }
 
+impl BackupDisk {
+    /// Describes the data disk `name`, or the root disk for `None`.
+    pub fn new(name: Option<Name>, size: ByteCount) -> Self {
+        Self {
+            name: name.unwrap_or_else(|| ROOT_DISK.parse().expect("the constant is a valid name")),
+            size,
+        }
+    }
+}
+
 /// The state of the guest's file systems in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]

@@ -165,7 +165,8 @@ pub enum MaintenanceTask {
     Scan,
     /// Deletes the backups that retention does not keep, and frees unused data.
     Prune {
-        /// Whether to skip the grace period of 24 hours. Running backups may have to start again.
+        /// Whether to skip the trash, and the grace period of 24 hours.
+        /// Running backups may have to start again.
         #[serde(default)]
         immediate: bool,
     },

@@ -28,7 +28,7 @@ pub enum MoveStep {
     Prepare(Box<MoveOffer>),
     /// The source has handed the VM over, and asks whether it has arrived.
     Commit { host: HostId },
-    /// An operator has kept the VM in the source. The destination must keep its disks as volumes.
+    /// An operator has kept the VM in the source. The destination must keep its disks in the trash.
     Withdraw,
     /// The destination asks what has become of the move.
     Query { host: HostId, has_arrived: bool },
@@ -148,6 +148,6 @@ impl ClusterMigrationPhase {
 pub enum MigrationOwner {
     /// This cluster keeps the VM. The other cluster must not be running it.
     Here,
-    /// This cluster gives the VM up, and keeps its copy of the disks as volumes.
+    /// This cluster gives the VM up, and keeps its copy of the disks in the trash.
     Peer,
 }

@@ -81,6 +81,8 @@ pub enum AccessKind {
     Drills,
     /// Peer clusters and the tokens that admit them.
     Peers,
+    /// Deleted and replaced data. `write` restores an entry, and `delete` purges one.
+    Trash,
 }
 
 impl AccessKind {
@@ -110,6 +112,7 @@ impl AccessKind {
             | Self::Users
             | Self::Roles
             | Self::Peers
+            | Self::Trash
             | Self::JoinTokens => &[Read, Write, Delete],
             Self::Operations | Self::Upgrades | Self::Ha | Self::Drills => &[Read, Write],
             Self::Events | Self::Audit | Self::Cluster | Self::Metrics => &[Read],
@@ -131,6 +134,7 @@ impl AccessKind {
                     | Self::Images
                     | Self::Volumes
                     | Self::Backups
+                    | Self::Trash
                     | Self::Schedules
                     | Self::SecurityGroups
                     | Self::Secrets

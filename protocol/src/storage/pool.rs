@@ -268,6 +268,9 @@ pub struct DiskRemoval {
     pub deletes_root: bool,
     /// The data disks to delete. Every other disk of the VM becomes a volume.
     pub deleted_disks: Vec<Name>,
+    /// The trash entry that gets what is deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash: Option<ObjectId>,
 }
 
 /// Whether a host can use a pool.
@@ -409,6 +412,7 @@ mod tests {
             ..DesiredPool::new(ObjectId::from_uuid(id), name.clone(), rbd(&"x".repeat(64)))
         };
         let removal = DiskRemoval {
+            trash: Some(ObjectId::from_uuid(uuid::Uuid::max())),
             vm: VmId::from_uuid(id),
             epoch: u64::MAX,
             name: name.clone(),

@@ -31,7 +31,7 @@ pub enum ReplicationSide {
     /// This host stores the replica and accepts updates from host `from`.
     Receiver { from: Option<HostId> },
     /// The replica on this host is no longer used, but may be the only copy of the VM's data. The
-    /// host turns it into volumes, and then reports that it has no replica. The volumes belong to
+    /// host keeps it in the trash, and then reports that it has no replica. The entry belongs to
     /// the given project; `None` is the default project.
     Retain(Option<Name>),
     /// This host runs the VM and replicates its disks to host `to` of a peer cluster. A new,

@@ -48,4 +48,10 @@ pub enum VolumeRequest {
         /// Stops the copy. The request still succeeds if the volume has moved.
         is_cancelled: bool,
     },
+    /// Moves a volume to the trash. The entry has the volume's id.
+    Trash {
+        id: VolumeId,
+    },
+    /// Brings a volume back from the trash.
+    Restore(Volume),
 }

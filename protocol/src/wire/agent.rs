@@ -7,14 +7,15 @@ use bincode::{Decode, Encode};
 use super::desired::ObservedVm;
 use super::signed::SignedDesiredSet;
 use crate::encoding::codec::{self, CodecError};
+use crate::encoding::tagged;
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
     CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX, DISKS_MAX,
     FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX, NETWORK_ERROR_LEN_MAX,
     NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
     POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
-    REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX,
-    VOLUMES_PER_HOST_MAX,
+    REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, TRASH_LISTING_BYTES_MAX,
+    VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
@@ -117,6 +118,7 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_text(&inventory.hypervisor)?;
     check_text(&inventory.cpu.architecture)?;
     check_count("volumes", inventory.volumes.len(), VOLUMES_PER_HOST_MAX)?;
+    check_count("bytes of trash", tagged::encoded_len(&inventory.trash), TRASH_LISTING_BYTES_MAX)?;
     check_count("pools", inventory.pools.len().max(inventory.pool_reports.len()), POOLS_MAX)?;
     for report in &inventory.pool_reports {
         check_count("error bytes", report.message.len(), POOL_MESSAGE_LEN_MAX)?;
@@ -326,7 +328,10 @@ mod tests {
         let [volumes, pools, networks] = [VOLUMES_PER_HOST_MAX, POOLS_MAX, NETWORKS_PER_HOST_MAX];
         let largest = frame(volumes, pools, networks);
         assert!(FromAgent::from_frame(&largest).is_ok());
-        assert!(largest.len() + 8 * TEXT_LEN_MAX < crate::limits::COMMAND_BYTES_MAX);
+        assert!(
+            largest.len() + TRASH_LISTING_BYTES_MAX + 8 * TEXT_LEN_MAX
+                < crate::limits::COMMAND_BYTES_MAX
+        );
         let error = |frame: Vec<u8>| FromAgent::from_frame(&frame).unwrap_err();
         assert_eq!(error(frame(volumes + 1, 0, 0)), one_too_many("volumes", volumes + 1));
         assert_eq!(error(frame(0, pools + 1, 0)), one_too_many("pools", pools + 1));

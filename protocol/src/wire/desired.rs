@@ -27,7 +27,7 @@ use crate::vm::{
     DiskOrigin, DiskRetention, HaPolicy, HardwareVersion, Nic, OnDisconnect, OneShotAction,
     PlatformPin, StopMode, TargetState, VmSpec, VmState,
 };
-use crate::{ClusterId, Generation, Name, VmId};
+use crate::{ClusterId, Generation, Name, ObjectId, VmId};
 
 /// The desired state of one VM, as sent by the leader to the VM's host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +87,9 @@ pub struct DesiredVm {
     /// The disks to retain when the VM is removed from this host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention: DiskRetention,
+    /// The trash entry for a VM that a user has deleted. It gets what does not become a volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash: Option<ObjectId>,
     /// Fencing token for shared disks. It grows when the VM is placed or fails over, but not when
     /// it migrates.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -147,7 +150,7 @@ pub struct DesiredSet {
     pub disarmed: bool,
     /// The host's VMs, sorted by id.
     pub vms: Vec<DesiredVm>,
-    /// Disk replicas that this host sends or stores, sorted by VM id. The agent deletes stored
+    /// Disk replicas that this host sends or stores, sorted by VM id. The agent trashes stored
     /// replicas that are not listed here. It makes an exception for a VM that is failing over to
     /// this host, because that VM's disks are created from the replica.
     pub replicas: Vec<DesiredReplica>,
@@ -169,6 +172,9 @@ pub struct DesiredSet {
     /// The storage pools of this host, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<DesiredPool>,
+    /// The trash entries to purge; at most `TRASH_PURGES_MAX`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub purges: Vec<ObjectId>,
     /// The CAs of the other clusters with whose hosts this host exchanges a VM or a replica.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub foreign_clusters: BTreeMap<ClusterId, TrustBundle>,

@@ -400,6 +400,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             spec,
             ((boot, media, origin), (migration_role, action, retention)),
         ): (_, _, (TargetState, StopMode), _, _, _)| DesiredVm {
+            trash: None,
             id,
             name,
             project: None,

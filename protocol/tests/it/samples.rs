@@ -26,6 +26,7 @@ use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaFile, ReplicaFileRole, ReplicaStatus, ReplicationSide,
 };
+use novacron_protocol::storage::trash::TrashUse;
 use novacron_protocol::storage::volume::VolumeRequest;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::guest_access::{GuestRequest, GuestResponse};
@@ -435,6 +436,7 @@ samples!(disk_origin: DiskOrigin {
     "replica": DiskOrigin::Replica => DiskOrigin::Replica,
     "backup": DiskOrigin::Backup => DiskOrigin::Backup,
     "recreated": DiskOrigin::Recreated => DiskOrigin::Recreated,
+    "trash": DiskOrigin::Trash(..) => DiskOrigin::Trash(novacron_protocol::ObjectId::from_uuid(volume().id.as_uuid()), TrashUse::Replace),
 });
 
 samples!(replication_side: ReplicationSide {
@@ -620,6 +622,8 @@ samples!(volume_request: VolumeRequest {
     "grow": VolumeRequest::Grow { id: _, size: _ } =>
         VolumeRequest::Grow { id: volume().id, size: ByteCount::gib(2) },
     "delete": VolumeRequest::Delete { id: _ } => VolumeRequest::Delete { id: volume().id },
+    "trash": VolumeRequest::Trash { id: _ } => VolumeRequest::Trash { id: volume().id },
+    "restore": VolumeRequest::Restore(_) => VolumeRequest::Restore(volume()),
 });
 
 samples!(disk_retention: DiskRetention {

@@ -130,6 +130,10 @@ fn reset(lab: &Lab) -> Result<()> {
         })?;
         fleet.cli.run(&["vm", "delete", name])?;
     }
+    wait::for_true("an empty trash", RESET_TIMEOUT, || {
+        fleet.cli.run_line("trash purge --all")?;
+        Ok(fleet.cli.json::<Vec<serde_json::Value>>(&["trash", "list"])?.is_empty())
+    })?;
     for image in fleet.images()? {
         fleet.cli.run(&["image", "delete", image.meta.name.as_str()])?;
     }

@@ -12,7 +12,6 @@ use novacron_api::schedule::RunList;
 use novacron_protocol::schedule::RunState;
 use rand::Rng;
 use rand::rngs::StdRng;
-use serde_json::Value;
 
 use super::CONVERGE_LIMIT;
 use crate::chaos::RequestOutcome;
@@ -167,17 +166,6 @@ pub(super) fn stop_schedules(lab: &Lab) -> Result<()> {
     wait::for_true("every operation to end", CONVERGE_LIMIT, || {
         Ok(fleet.operations()?.iter().all(|it| it.status != OperationStatus::Running))
     })
-}
-
-/// Deletes the outdated disks that a failover to a replica leaves for the operator to inspect.
-pub(super) fn delete_leftover_volumes(lab: &Lab) -> Result<()> {
-    let volumes: Vec<Value> = lab.cli().json(&["volume", "list"])?;
-    let names = volumes.iter().filter(|it| it["vm"].is_null()).filter_map(|it| it["name"].as_str());
-    for name in names.filter(|name| name.starts_with("replicated")) {
-        println!("  deleting volume {name}, which a failover left");
-        lab.cli().run(&["volume", "delete", name])?;
-    }
-    Ok(())
 }
 
 #[derive(Debug, Clone, Copy)]

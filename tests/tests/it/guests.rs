@@ -13,5 +13,5 @@ mod migrate;
 mod mixed_hosts;
 mod model;
 mod names;
-mod safety;
+pub(crate) mod safety;
 mod upgrade;

@@ -10,3 +10,4 @@ mod guest;
 mod moves;
 mod pools;
 mod replication;
+pub(crate) mod trash;

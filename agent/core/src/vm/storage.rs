@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::storage::disk_move::{DiskMove, DiskMoveOutcome, DiskMovePhase};
-use novacron_protocol::vm::{StopMode, TargetState};
+use novacron_protocol::vm::{DiskOrigin, StopMode, TargetState};
 use novacron_protocol::wire::desired::DesiredVm;
 
 use super::retry::{RetryKind, truncate_reason};
@@ -25,6 +25,8 @@ pub(super) struct StorageState {
     outcome: Option<DiskMoveOutcome>,
     /// Whether the lease has expired for a VM whose storage fences.
     lacks_lease: bool,
+    /// The origin with which the disks were last prepared.
+    pub(super) prepared_from: DiskOrigin,
 }
 
 impl StorageState {
@@ -84,6 +86,18 @@ impl VmReconciler {
     pub(super) fn move_outcome(&self) -> Option<&DiskMoveOutcome> {
         let requested = self.desired.disk_move.as_ref()?;
         self.storage.outcome.as_ref().filter(|outcome| requested.is_answered_by(outcome))
+    }
+
+    /// Whether the VM must be prepared and defined again, even if it is to stay off. The control
+    /// plane takes a current definition as proof that the disks have left the trash.
+    pub(super) fn must_take_from_trash(&self) -> bool {
+        let DesiredVm { origin, target, revision, .. } = *self.desired;
+        let is_due = match self.state {
+            VmPhase::Off => target == TargetState::Stopped && self.counts.defined < revision,
+            VmPhase::Prepared | VmPhase::Defined => self.storage.prepared_from != origin,
+            _ => false,
+        };
+        is_due && target != TargetState::Absent && matches!(origin, DiskOrigin::Trash(..))
     }
 
     pub(super) fn must_move_first(&self) -> bool {

@@ -45,6 +45,7 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         action: None,
         origin: DiskOrigin::Image,
         retention: DiskRetention::DetachedOnly,
+        trash: None,
         ports: Vec::new(),
         cluster_move: None,
         claim: None,

@@ -15,7 +15,7 @@ use novacron_protocol::ByteCount;
 use novacron_repository::DiskSource;
 use serde::Deserialize;
 
-use crate::disk::{StorageError, StorageResult, free_in, qemu_img};
+use crate::disk::{StorageError, StorageResult, available_in, qemu_img};
 use crate::files;
 
 /// The default cluster size of qcow2.
@@ -61,7 +61,7 @@ impl DiskLayout {
 
     /// Checks that the data fits into the file system of the new file `path`.
     pub(super) fn check_free_space(&self, path: &Path) -> io::Result<()> {
-        self.check_fits(ByteCount(free_in(path.parent().unwrap_or(path))?))
+        self.check_fits(ByteCount(available_in(path.parent().unwrap_or(path))?))
     }
 
     pub(super) fn check_fits(&self, free: ByteCount) -> io::Result<()> {

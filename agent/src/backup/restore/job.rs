@@ -87,6 +87,10 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
         if files.saved_revision(vm.id)?.is_some() && job.copier.hypervisor.is_saved(vm.id)? {
             job.copier.hypervisor.discard_saved(vm.id)?;
         }
+        // The snapshots of a VM with a missing disk are still in its other disks.
+        if restore.purpose != RestorePurpose::MissingDisks {
+            files.release_snapshots(vm.id, &*job.copier.hypervisor)?;
+        }
         files.commit_restore(vm.id, restore.id, &disks, firmware)?;
         installed = files.install_restore(vm.id)?;
     }
@@ -108,10 +112,8 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
         }
     }
     // Only a restore in place is a request to discard the previous disks.
-    match restore.purpose {
-        RestorePurpose::InPlace => Ok(files.remove_replaced(vm.id)?),
-        _ => Ok(files.retain_replaced(&vm)?),
-    }
+    files.mark_state_changed(vm.id)?;
+    Ok(files.trash_replaced(&vm, restore.purpose != RestorePurpose::InPlace)?)
 }
 
 fn open_backup(job: &JobContext, throttle: &Throttle) -> RestoreResult<(Repository, Manifest)> {

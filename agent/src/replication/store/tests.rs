@@ -265,10 +265,12 @@ fn only_unneeded_replicas_are_removed() {
     assert!(fixture.files().replicated().is_empty());
 }
 
-/// Returns the content of the volumes on the fixture's host.
-fn volumes(fixture: &StoreFixture) -> Vec<String> {
-    let entries = fs::read_dir(fixture.dir.path().join("vms/volumes")).unwrap();
-    entries.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap()).collect()
+/// Returns the content of the kept disks on the fixture's host.
+fn kept_disks(fixture: &StoreFixture) -> Vec<String> {
+    let entries = fs::read_dir(fixture.dir.path().join("vms/retained")).unwrap();
+    let disks =
+        entries.map(|it| it.unwrap().path()).filter(|it| it.extension().unwrap() == "qcow2");
+    disks.map(|disk| fs::read_to_string(disk).unwrap()).collect()
 }
 
 /// Commits a replica in which each disk contains its own name.
@@ -282,16 +284,16 @@ fn store_both_disks(fixture: &StoreFixture) -> ReplicaStore {
 }
 
 #[test]
-fn promotion_keeps_a_detached_disk_as_a_volume() {
+fn promotion_keeps_a_detached_disk() {
     let mut fixture = StoreFixture::new();
     let store = store_both_disks(&fixture);
     fixture.vm.spec.disks.pop();
     fixture.promote(&store).unwrap();
-    assert_eq!(volumes(&fixture), ["b"]);
+    assert_eq!(kept_disks(&fixture), ["b"]);
 }
 
 #[test]
-fn retained_replica_is_reported_until_its_last_disk_is_a_volume() {
+fn retained_replica_is_reported_until_its_last_disk_is_in_the_trash() {
     let fixture = StoreFixture::new();
     let vm = fixture.vm.id;
     store_both_disks(&fixture);
@@ -301,7 +303,7 @@ fn retained_replica_is_reported_until_its_last_disk_is_a_volume() {
     store.state.lock().retaining.insert(vm, None);
     assert_eq!(store.state.lock().timestamps()[&vm], Some(Timestamp(1)));
     store.retain_pending();
-    assert_eq!(volumes(&fixture), ["b"]);
+    assert_eq!(kept_disks(&fixture), ["b"]);
     assert_eq!(fixture.timestamp(&store), None);
 }
 

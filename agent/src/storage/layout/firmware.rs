@@ -11,12 +11,11 @@ use bincode::{Decode, Encode};
 use novacron_protocol::encoding::record;
 use novacron_protocol::{Name, VmId};
 
-use super::{NVRAM, VmFiles};
+use super::{NVRAM, SNAPSHOTS, VmFiles};
 use crate::files::{self, Fsync};
 
 /// Directory in which libvirt keeps the swtpm state of each domain, by UUID.
 pub(super) const SWTPM_DIR: &str = "/var/lib/libvirt/swtpm";
-const SNAPSHOTS: &str = "snapshots";
 const FORMAT: u16 = 1;
 /// Maximum number of reads of a file that keeps changing.
 const READS_MAX: usize = 100;

@@ -74,8 +74,8 @@ impl VmFiles {
     }
 
     /// Records that a migration has copied the VM's disks to another host. The marker is not
-    /// fsynced, because the guest is paused meanwhile. If it is lost, the disks are kept as
-    /// volumes.
+    /// fsynced, because the guest is paused meanwhile. If it is lost, the disks are kept in
+    /// the trash.
     pub(crate) fn mark_departed(&self, vm: VmId) -> io::Result<()> {
         File::create(self.of(vm).join(DEPARTED)).map(drop)
     }
@@ -168,17 +168,17 @@ impl VmFiles {
     }
 
     /// Returns the digests of the image files used by any VM directory, including those of VMs no
-    /// longer assigned to this host.
+    /// longer assigned to this host, and by the trash.
     ///
     /// # Errors
     /// If a VM's `bases` file cannot be read or parsed.
     pub fn bases(&self) -> io::Result<Vec<Digest>> {
         let mut bases = Vec::new();
         for entry in fs::read_dir(self.dirs.default_dir())? {
-            for line in read_or_empty(&entry?.path().join(BASES))?.lines() {
-                bases.push(line.parse().map_err(io::Error::other)?);
-            }
+            bases.extend(read_bases(&entry?.path())?);
         }
+        // A VM's entry is written before its directory is removed.
+        bases.extend(self.trash().bases().map_err(io::Error::other)?);
         Ok(bases)
     }
 
@@ -259,6 +259,12 @@ impl VmFiles {
         let sync = if pools.is_empty() { files::Fsync::No } else { files::Fsync::Yes };
         files::replace(&self.of(vm).join(POOLS), text.as_bytes(), sync)
     }
+}
+
+/// Returns the image files that the VM with the directory `dir` uses.
+pub(super) fn read_bases(dir: &Path) -> io::Result<Vec<Digest>> {
+    let text = read_or_empty(&dir.join(BASES))?;
+    text.lines().map(|line| line.parse().map_err(io::Error::other)).collect()
 }
 
 fn disk_line(disk: &DataDisk) -> String {

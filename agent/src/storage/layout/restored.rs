@@ -2,8 +2,9 @@
 //!
 //! A new disk is written to `<disk>.restoring`. When all are ready, the record `restore` commits
 //! the replacement, which is completed after a crash. Old files stay as `<file>.<id>.replaced`
-//! until the new disks hold all their data.
+//! until the new disks hold all their data, and then move to the trash.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::{fs, io};
@@ -11,15 +12,16 @@ use std::{fs, io};
 use bincode::{Decode, Encode};
 use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::encoding::record;
+use novacron_protocol::storage::trash::{TrashKind, TrashPart, derived_id};
 use novacron_protocol::vm::DiskRetention;
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ByteCount, Name, OperationId, VmId};
+use novacron_protocol::{ByteCount, Name, ObjectId, OperationId, VmId};
 
 use super::firmware::FirmwareState;
-use super::shared::retained_key;
-use super::{NVRAM, TPM, VmFiles, disk};
+use super::trashed::{NewEntry, is_incomplete};
+use super::{NVRAM, SAVED_SNAPSHOTS, SNAPSHOTS, TPM, VmFiles, disk};
 use crate::backend::{PoolDisk, PoolKey};
-use crate::disk::{DiskLocation, StorageResult, qemu_img};
+use crate::disk::{DiskLocation, StorageResult};
 use crate::files::{self, Fsync};
 
 const RECORD: &str = "restore";
@@ -128,6 +130,13 @@ impl VmFiles {
                 installed.push(current.location());
             }
             if !std::mem::replace(&mut record.is_installed, true) {
+                // Snapshots are stored in the disks that were replaced.
+                let paths = [SNAPSHOTS, SAVED_SNAPSHOTS].map(|name| self.of(vm).join(name));
+                for path in paths.iter().filter(|_| paths[1].exists()) {
+                    let moved =
+                        files::rename_durably(path, &path.with_extension(replaced(record.id)));
+                    files::optional(moved).map_err(disk)?;
+                }
                 let firmware = record.firmware.take();
                 firmware.map_or(Ok(()), |state| self.set_firmware(vm, &state)).map_err(disk)?;
                 self.save_restore(vm, &record).map_err(disk)?;
@@ -138,34 +147,60 @@ impl VmFiles {
         Ok(installed)
     }
 
-    /// Deletes the files that restores have replaced.
-    pub(crate) fn remove_replaced(&self, vm: VmId) -> StorageResult<()> {
-        let replaced = self.files_ending_in(vm, &self.all_pools_of(vm)?, REPLACED)?;
-        replaced.iter().try_for_each(|it| it.backend.remove(&it.key))
+    /// Moves the files that restores have replaced to the trash. With `is_kept`, they stay there.
+    pub(crate) fn trash_replaced(&self, vm: &DesiredVm, is_kept: bool) -> StorageResult<()> {
+        self.trash_replaced_in(vm, &self.all_pools_of(vm.id)?, is_kept)
     }
 
-    /// Moves the files that restores have replaced to `retained/`.
-    pub(crate) fn retain_replaced(&self, vm: &DesiredVm) -> StorageResult<()> {
-        retain_all(vm, &self.files_ending_in(vm.id, &self.all_pools_of(vm.id)?, REPLACED)?)
+    fn trash_replaced_in(
+        &self,
+        vm: &DesiredVm,
+        pools: &[Option<Name>],
+        is_kept: bool,
+    ) -> StorageResult<()> {
+        let owner =
+            NewEntry::of(vm, ObjectId::from_uuid(vm.id.as_uuid()), TrashKind::ReplacedDisks);
+        let entries =
+            self.replaced_entries((vm.id, vm.epoch), pools, &TrashPart { is_kept, ..owner.part })?;
+        entries.iter().try_for_each(|entry| self.store_entry(entry))
     }
 
-    /// Keeps the local data of a VM that is removed during a live restore, if any disk must
-    /// survive. An incomplete disk cannot become a volume, but holds the guest's writes.
-    pub(super) fn retain_unfinished_restore(&self, vm: &DesiredVm) -> StorageResult<()> {
+    /// Groups the replaced files in `pools` into one entry like `part` for each restore.
+    pub(super) fn replaced_entries(
+        &self,
+        (vm, epoch): (VmId, u64),
+        pools: &[Option<Name>],
+        part: &TrashPart,
+    ) -> StorageResult<Vec<NewEntry>> {
+        let mut entries = BTreeMap::new();
+        for file in self.files_ending_in(vm, pools, REPLACED)? {
+            let Some((name, restore)) = parse_replaced(&file.key.file) else { continue };
+            if part.is_kept && file.backend.is_shared() && !is_incomplete(&file) {
+                // Nothing keeps the image in a shared pool for as long.
+                file.backend.flatten(&file.key)?;
+            }
+            // The restores of two failovers can have the same id.
+            let id = ObjectId::from_uuid(derived_id(restore.as_uuid(), &epoch.to_le_bytes()));
+            let new =
+                || NewEntry::new(TrashPart { id, kind: TrashKind::ReplacedDisks, ..part.clone() });
+            entries.entry(id).or_insert_with(new).files.push((file, name));
+        }
+        Ok(entries.into_values().collect())
+    }
+
+    /// Saves the previous disks in `pools` of a VM that is removed during a restore.
+    pub(super) fn end_unfinished_restore(
+        &self,
+        vm: &DesiredVm,
+        pools: &[Option<Name>],
+    ) -> StorageResult<()> {
         let has_volume = vm.spec.disks.iter().any(|disk| disk.volume.is_some());
         let keeps_disks = vm.retention == DiskRetention::All || has_volume;
-        if !keeps_disks || !self.of(vm.id).join(RECORD).exists() {
+        if !(keeps_disks || vm.trash.is_some()) || !self.of(vm.id).join(RECORD).exists() {
             return Ok(());
         }
-        let pools = self.local_pools_of(vm.id)?;
-        let restored = self.install_in(vm.id, &pools)?;
-        let is_overlay = |path: &Path| qemu_img::has_backing_file(path).unwrap_or(true);
-        let mut kept = self.files_ending_in(vm.id, &pools, "qcow2")?;
-        kept.retain(|it| {
-            restored.contains(&it.location()) && it.location().file().is_some_and(is_overlay)
-        });
-        kept.extend(self.files_ending_in(vm.id, &pools, REPLACED)?);
-        retain_all(vm, &kept)
+        self.install_in(vm.id, pools)?;
+        self.trash_replaced_in(vm, pools, keeps_disks)
     }
 
     /// Lists the VM's files in `pools` that have `extension`.
@@ -209,16 +244,13 @@ fn with_extension(disk: &PoolDisk, extension: &str) -> PoolDisk {
     PoolDisk { key: PoolKey::new(&disk.key.folder, file.to_string_lossy()), ..disk.clone() }
 }
 
-fn retain_all(vm: &DesiredVm, all: &[PoolDisk]) -> StorageResult<()> {
-    all.iter().try_for_each(|PoolDisk { backend, key, .. }| {
-        if backend.is_shared() {
-            backend.flatten(key)?;
-        }
-        let to = retained_key(&vm.name, &key.file);
-        backend.rename(key, &to)?;
-        tracing::info!(location = %backend.locate(&to), "kept a file from a restore");
-        Ok(())
-    })
+/// Returns the former name of a replaced file, and the restore that replaced it.
+fn parse_replaced(file: &str) -> Option<(String, OperationId)> {
+    let mut words = file.split('.');
+    let (stem, restore) = (words.next()?, words.next()?.parse().ok()?);
+    let mut names = [NVRAM, TPM, SAVED_SNAPSHOTS, SNAPSHOTS].into_iter();
+    let name = names.find(|name| name.split('.').next() == Some(stem));
+    Some((name.map_or_else(|| format!("{stem}.qcow2"), str::to_owned), restore))
 }
 
 #[cfg(test)]

@@ -7,16 +7,15 @@
 use std::fs::{self, File};
 use std::io;
 
-use novacron_protocol::VmId;
 use novacron_protocol::encoding::record;
 use novacron_protocol::vm::VmSnapshot;
+use novacron_protocol::{Name, VmId};
 
-use super::VmFiles;
+use super::{SAVED_SNAPSHOTS, VmFiles};
 use crate::files;
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 
-const FILE: &str = "saved-snapshots";
 const FORMAT: u16 = 1;
 
 impl VmFiles {
@@ -58,6 +57,39 @@ impl VmFiles {
         Ok(all)
     }
 
+    /// Like [`Self::undefine_snapshots`] for a VM that may lack its domain or directory, so that the
+    /// snapshots can follow their disks to the trash.
+    pub(crate) fn release_snapshots(
+        &self,
+        vm: VmId,
+        hypervisor: &dyn Hypervisor,
+    ) -> HypervisorResult<()> {
+        if !hypervisor.needs_images() || !self.of(vm).is_dir() {
+            return Ok(());
+        }
+        match self.undefine_snapshots(vm, hypervisor) {
+            Ok(_) | Err(HypervisorError::NotFound) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Gives the domains in the saved snapshots the name `domain`. A revert would rename the VM's.
+    pub(super) fn rename_in_snapshots(&self, vm: VmId, domain: &Name) -> HypervisorResult<()> {
+        let Some(mut all) = self.saved_snapshots(vm)? else { return Ok(()) };
+        for SnapshotMetadata { xml, .. } in &mut all {
+            let document = roxmltree::Document::parse(xml).map_err(failed)?;
+            let domains = document
+                .root_element()
+                .children()
+                .filter(|node| node.has_tag_name("domain") || node.has_tag_name("inactiveDomain"));
+            let names = domains.flat_map(|it| it.children()).filter(|it| it.has_tag_name("name"));
+            for range in Vec::from_iter(names.map(|name| name.range())).into_iter().rev() {
+                xml.replace_range(range, &format!("<name>{domain}</name>"));
+            }
+        }
+        self.save_snapshots(vm, all).map_err(failed)
+    }
+
     /// Moves the VM's snapshot metadata from the file, if there is one, to libvirt.
     pub(crate) fn redefine_snapshots(
         &self,
@@ -67,17 +99,19 @@ impl VmFiles {
         let Some(dir) = self.lock_snapshots(vm)? else { return Ok(()) };
         let Some(saved) = self.saved_snapshots(vm)? else { return Ok(()) };
         hypervisor.migrations()?.redefine_snapshots(vm, &saved)?;
-        files::remove(&self.of(vm).join(FILE)).and_then(|()| dir.sync_all()).map_err(failed)
+        files::remove(&self.of(vm).join(SAVED_SNAPSHOTS))
+            .and_then(|()| dir.sync_all())
+            .map_err(failed)
     }
 
     /// Durably writes the VM's snapshot metadata to the file.
     pub(crate) fn save_snapshots(&self, vm: VmId, all: Vec<SnapshotMetadata>) -> io::Result<()> {
         let bytes = record::encode(FORMAT, &all).map_err(io::Error::other)?;
-        files::replace(&self.of(vm).join(FILE), &bytes, files::Fsync::Yes)
+        files::replace(&self.of(vm).join(SAVED_SNAPSHOTS), &bytes, files::Fsync::Yes)
     }
 
     fn saved_snapshots(&self, vm: VmId) -> HypervisorResult<Option<Vec<SnapshotMetadata>>> {
-        let bytes = files::optional(fs::read(self.of(vm).join(FILE))).map_err(failed)?;
+        let bytes = files::optional(fs::read(self.of(vm).join(SAVED_SNAPSHOTS))).map_err(failed)?;
         bytes.map(|bytes| record::decode(FORMAT, &bytes).map_err(failed)).transpose()
     }
 

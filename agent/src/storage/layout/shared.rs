@@ -11,11 +11,12 @@ use std::io;
 use bincode::{Decode, Encode};
 use novacron_protocol::encoding::record;
 use novacron_protocol::storage::pool::DiskRemoval;
+use novacron_protocol::storage::trash::{TrashKind, TrashPart, derived_id};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{Name, VmId};
-use uuid::Uuid;
+use novacron_protocol::{Name, ObjectId, VmId};
 
-use super::{COPYING, FirmwareState, NVRAM, RETAINED, ROOT, STATE, TPM, VmFiles, pools_in};
+use super::trashed::NewEntry;
+use super::{COPYING, FirmwareState, NVRAM, STATE, VmFiles, pools_in};
 use crate::backend::{PoolDisk, PoolKey, StorageBackend};
 use crate::disk::native::{self, FenceStep};
 use crate::disk::{DiskLocation, StorageError, StorageResult};
@@ -204,7 +205,7 @@ impl VmFiles {
     /// # Errors
     /// If the pool is unavailable, or a guest on any host still has one of the disks open.
     pub fn remove_shared(&self, pool: &Name, removal: &DiskRemoval) -> StorageResult<()> {
-        let (vm, owner) = (removal.vm, &removal.name);
+        let vm = removal.vm;
         let root = self.disk(vm, None, Some(pool))?;
         let backend = &*root.backend;
         // The request is outdated if a backup has been restored with the VM's id since.
@@ -220,15 +221,40 @@ impl VmFiles {
         if is_partial_clone(backend, vm)? {
             return backend.remove_folder(&vm.to_string());
         }
-        disks.retain(|disk| {
-            !disk
+        let own_id = || ObjectId::from_uuid(derived_id(vm.as_uuid(), &removal.epoch.to_le_bytes()));
+        let mut entry = NewEntry::new(TrashPart {
+            vm: Some(vm),
+            name: Some(removal.name.clone()),
+            project: removal.project.clone(),
+            ..TrashPart::new(removal.trash.unwrap_or_else(own_id), TrashKind::Vm)
+        });
+        for disk in disks {
+            match disk
                 .name
                 .as_ref()
                 .map_or(removal.deletes_root, |it| removal.deleted_disks.contains(it))
-        });
-        if !disks.is_empty() {
-            // A frozen host may still wake up and write to the disks that become volumes.
-            let locations = Vec::from_iter(disks.iter().map(PoolDisk::location));
+            {
+                false => entry.volumes.push(disk),
+                true if removal.trash.is_some() => entry.add(disk),
+                true => {}
+            }
+        }
+        self.keep_shared(pool, removal, entry)?;
+        backend.remove_folder(&vm.to_string())
+    }
+
+    /// Saves the files and volumes of `entry` from the folder of a deleted VM in `pool`.
+    fn keep_shared(
+        &self,
+        pool: &Name,
+        removal: &DiskRemoval,
+        mut entry: NewEntry,
+    ) -> StorageResult<()> {
+        let (vm, backend) = (removal.vm, self.dirs.require(Some(pool))?);
+        let disks = entry.files.iter().map(|(file, _)| file).chain(&entry.volumes);
+        let locations = Vec::from_iter(disks.map(PoolDisk::location));
+        if !locations.is_empty() {
+            // A frozen host may still wake up and write to the disks.
             native::fence(
                 FenceStep::Claim,
                 vm,
@@ -236,41 +262,45 @@ impl VmFiles {
                 locations.iter().filter_map(DiskLocation::native),
             )?;
             // An unfinished restore has set the previous disks aside.
-            for file in backend.list(&vm.to_string())?.iter().filter(|it| it.ends_with(".replaced"))
+            let part = TrashPart { is_kept: !entry.volumes.is_empty(), ..entry.part.clone() };
+            for replaced in
+                self.replaced_entries((vm, removal.epoch), &[Some(pool.clone())], &part)?
             {
-                let from = PoolKey::new(vm, file);
-                backend.flatten(&from)?;
-                backend.rename(&from, &retained_key(owner, file))?;
+                self.store_part(&replaced, Some(pool))?;
             }
         }
-        for disk in &disks {
-            if disk.name.is_none() {
-                self.flatten_root(disk, owner)?;
-            }
-            let name = disk.name.as_ref().map_or(ROOT, Name::as_str);
-            self.volumes.detach(disk, removal.project.as_ref(), (owner, name))?;
-        }
-        if !removal.deletes_root
-            && let Some(SharedVmState { firmware, snapshot_firmware, .. }) =
-                read_state(backend, vm)?
+        let bytes = backend.read_record(&PoolKey::new(vm, STATE))?;
+        if let Some(SharedVmState { firmware, snapshots, .. }) =
+            bytes.as_deref().and_then(|it| decode_state(it).ok())
         {
-            let mut states = vec![(String::new(), firmware)];
-            for (name, bytes) in snapshot_firmware {
-                states.extend(FirmwareState::parse(&bytes).ok().map(|it| (format!("{name}."), it)));
-            }
-            for (prefix, state) in states {
-                for (file, content) in [(NVRAM, state.nvram), (TPM, state.tpm)] {
-                    let key = retained_key(owner, &format!("{prefix}{file}"));
-                    content.map_or(Ok(()), |content| backend.write_record(&key, Some(&content)))?;
-                }
-            }
+            let (nvram, tpm) = (firmware.nvram.is_some(), firmware.tpm.is_some());
+            (entry.part.firmware.nvram, entry.part.firmware.tpm) = (nvram, tpm);
+            entry.part.is_kept = !removal.deletes_root && (nvram || tpm || !snapshots.is_empty());
         }
-        backend.remove_folder(&vm.to_string())
+        let is_done = locations.is_empty() && bytes.is_none();
+        if is_done || (removal.trash.is_none() && !entry.part.is_kept) {
+            return entry.volumes.iter().try_for_each(|disk| self.make_volume(&entry, disk));
+        }
+        match self.store_part(&entry, Some(pool))?.zip(bytes) {
+            Some((record, bytes)) => backend.write_record(&record.key(STATE), Some(&bytes)),
+            None => Ok(()),
+        }
     }
-}
 
-pub(super) fn retained_key(owner: &Name, file: &str) -> PoolKey {
-    PoolKey::new(RETAINED, format!("{owner}.{}.{file}", Uuid::now_v7()))
+    /// Installs the state record `bytes` of a trash entry. A copy gets only the firmware state.
+    pub(super) fn install_trashed_state(
+        &self,
+        vm: VmId,
+        bytes: &[u8],
+        images: &ImageStore,
+        is_copy: bool,
+    ) -> StorageResult<()> {
+        let state = SharedVmState { pools: Vec::new(), ..decode_state(bytes)? };
+        match is_copy {
+            true => self.set_firmware(vm, &state.firmware).map_err(failed),
+            false => self.install_state(vm, state, images).map_err(failed),
+        }
+    }
 }
 
 fn is_partial_clone(backend: &dyn StorageBackend, vm: VmId) -> StorageResult<bool> {
@@ -278,9 +308,11 @@ fn is_partial_clone(backend: &dyn StorageBackend, vm: VmId) -> StorageResult<boo
 }
 
 fn read_state(backend: &dyn StorageBackend, vm: VmId) -> StorageResult<Option<SharedVmState>> {
-    let Some(bytes) = backend.read_record(&PoolKey::new(vm, STATE))? else { return Ok(None) };
-    let bytes = zstd::decode_all(bytes.as_slice()).map_err(failed)?;
-    record::decode(FORMAT, &bytes).map(Some).map_err(failed)
+    backend.read_record(&PoolKey::new(vm, STATE))?.as_deref().map(decode_state).transpose()
+}
+
+fn decode_state(bytes: &[u8]) -> StorageResult<SharedVmState> {
+    record::decode(FORMAT, &zstd::decode_all(bytes).map_err(failed)?).map_err(failed)
 }
 
 fn failed(error: impl std::error::Error) -> StorageError {

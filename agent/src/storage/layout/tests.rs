@@ -99,6 +99,7 @@ fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
     vms.release_retained(&one).unwrap();
     assert_eq!(names(), "vm2-old", "the source's disk does not become a volume after a migration");
     one.retention = DiskRetention::All;
+    one.trash = Some(novacron_protocol::ObjectId::from_uuid(uuid::Uuid::now_v7()));
     vms.release_retained(&one).unwrap();
     assert_eq!(names(), "vm2-old vm1-logs");
 }
@@ -341,6 +342,7 @@ fn shared_disks_survive_every_host_and_go_only_with_the_deleted_vm() {
 
     let deleted_disks = vec![logs];
     let removal = DiskRemoval {
+        trash: None,
         vm: vm.id,
         epoch: vm.epoch,
         name: vm.name,

@@ -9,6 +9,7 @@ use novacron_protocol::{Name, UtcTime};
 
 use crate::clock;
 use crate::commands::resource::{self, ProjectScope};
+use crate::commands::storage::trash;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table, Tone};
@@ -56,8 +57,10 @@ pub(crate) enum CatalogCommand {
     Protect(BackupReference),
     /// Allow the deletion of a protected backup
     Unprotect(BackupReference),
-    /// Delete a backup; pruning its repository frees the space
+    /// Delete a backup, and move it to the trash; after that, a prune frees the space
     Delete {
+        #[command(flatten)]
+        purge: trash::Purge,
         #[command(flatten)]
         backup: BackupReference,
         #[command(flatten)]
@@ -115,9 +118,11 @@ pub(super) fn run(invocation: &Invocation, command: CatalogCommand) -> CliResult
         }
         CatalogCommand::Protect(backup) => post(backup, "protect"),
         CatalogCommand::Unprotect(backup) => post(backup, "unprotect"),
-        CatalogCommand::Delete { backup, detach } => {
+        CatalogCommand::Delete { backup, purge, detach } => {
             let meta = find(backup)?.view.meta;
-            let operation = operation_of(&client.delete(&format!("/backups/{}", meta.id))?)?;
+            let operation =
+                operation_of(&client.delete(&format!("/backups/{}{}", meta.id, purge.query()))?)?;
+            trash::mention(client, meta.id);
             let done = |_: &OperationView| Ok(format!("backup {} is deleted\n", meta.name));
             wait::wait_or_detach(invocation, operation, detach, done)
         }

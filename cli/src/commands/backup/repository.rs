@@ -41,7 +41,8 @@ pub(crate) enum RepositoryCommand {
     Prune {
         #[command(flatten)]
         args: TaskArgs,
-        /// Free unused data now instead of after 24 hours; running backups may have to start again
+        /// Skip the trash, and free unused data now instead of after 24 hours;
+        /// running backups may have to start again
         #[arg(long)]
         immediate: bool,
     },

@@ -56,7 +56,7 @@ pub(crate) struct ResolveArgs {
 enum OwnerChoice {
     /// Keep the VM in this cluster; the other cluster must not be running it
     Here,
-    /// Remove the VM from this cluster, and keep its disks here as volumes
+    /// Remove the VM from this cluster, and keep its disks here in the trash
     Peer,
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn resolve(invocation: &Invocation, args: &ResolveArgs) -> CliResult 
     let (owner, result) = match args.owner {
         OwnerChoice::Here => (MigrationOwner::Here, "belongs to this cluster"),
         OwnerChoice::Peer => {
-            (MigrationOwner::Peer, "belongs to the other cluster; its disks here become volumes")
+            (MigrationOwner::Peer, "belongs to the other cluster; its disks here stay in the trash")
         }
     };
     let target = format!("/vms/{}/migration/resolve", vm.id);

@@ -5,7 +5,7 @@ use novacron_api::ProblemCode;
 use novacron_api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_protocol::{ByteCount, Name};
 
-use super::disk_move;
+use super::{disk_move, trash};
 use crate::commands::resource;
 use crate::error::CliResult;
 use crate::invocation::Invocation;
@@ -57,10 +57,12 @@ pub(crate) enum VolumeCommand {
   novacron volume move pgdata --pool ceph
   novacron volume move db1/data --pool nfs")]
     Move(disk_move::MoveVolumeArgs),
-    /// Delete a volume and its data
+    /// Delete a volume, and move it to the trash
     Delete {
         /// Name or ID of the volume
         volume: String,
+        #[command(flatten)]
+        purge: trash::Purge,
     },
 }
 
@@ -94,9 +96,10 @@ pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> CliResult 
             (client.post(&target, &ResizeVolume { size })?, "is resized")
         }
         VolumeCommand::Move(args) => return disk_move::run(invocation, args),
-        VolumeCommand::Delete { volume } => {
+        VolumeCommand::Delete { volume, purge } => {
             let volume = resolve::find::<VolumeView>(client, &volume)?;
-            client.delete(&format!("/volumes/{}", volume.view.id))?;
+            client.delete(&format!("/volumes/{}{}", volume.view.id, purge.query()))?;
+            trash::mention(client, volume.view.id);
             (volume, "is deleted")
         }
     };

@@ -304,7 +304,10 @@ fn volume_is_resolved_by_name_and_deleted_by_id() {
     let (text, outcome) = run(&authority, &[&member], "volume delete web1-data");
     assert_eq!(outcome, Ok(()));
     assert_eq!(text, "volume web1-data of 1 GiB on host h2 is deleted\n");
-    assert_eq!(request_lines(&member).last(), Some(&format!("DELETE /volumes/{OPERATION}")));
+    assert!(
+        request_lines(&member)
+            .ends_with(&["DELETE /volumes", "GET /trash"].map(|it| format!("{it}/{OPERATION}")))
+    );
 }
 
 #[test]

@@ -58,6 +58,7 @@ impl Transaction<'_> {
             self.observe_networks(&before);
             self.observe_pools(id, inventory, &previous.map(|it| it.volumes).unwrap_or_default());
             self.observe_volumes(&inventory.volumes);
+            self.observe_trash(id, &inventory.trash);
             // The desired set says which repositories are in the host's site.
             if is_relabelled && self.repositories_on(id).next().is_some() {
                 self.touch_host(id);
@@ -175,6 +176,12 @@ impl Transaction<'_> {
                  the host is permanently lost"
             ));
         }
+        if let Some(entry) = self.trash.kept_at(|place| place.host() == Some(id)) {
+            return Err(conflict!(
+                "cannot remove {host}: its trash has {entry}; restore or purge that first, or use \
+                 --lost if the host is permanently lost"
+            ));
+        }
         if self.volume_moves().any(|moving| moving.host == id) {
             return Err(conflict!(
                 "cannot remove {host}: it is moving a volume; wait, or cancel that operation"
@@ -201,6 +208,7 @@ impl Transaction<'_> {
     pub(crate) fn purge_host(&mut self, id: HostId) {
         self.cancel_drain(id, "the host was removed".to_owned());
         self.remove_replicas_on(id);
+        self.forget_trash(|place| place.host() == Some(id));
         // Requests may be queued behind these backups.
         let unfinished = self.backup_jobs_on(id).filter(|_| !self.is_from_0_2);
         for backup in Vec::from_iter(unfinished.map(|backup| backup.meta.id)) {

@@ -12,7 +12,7 @@ use crate::resources::operation::{OperationKind, OperationStatus, OperationSubje
 use crate::store::Manifest;
 
 /// Label that protects an image from deletion because the root disk of a retained replica is an
-/// overlay on it. Operators delete such disks by hand, so they also remove the label.
+/// overlay on it. Users purge such disks themselves, so they also remove the label.
 const RETAINED_REPLICA: &str = "retained-replica";
 
 impl Lifecycle for ImageSpec {

@@ -11,7 +11,7 @@ use uuid::Builder;
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
-use crate::command::{RebalanceCommand, UpgradeCommand};
+use crate::command::{RebalanceCommand, StartPolicy, UpgradeCommand};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::rejection::check_limit;
 use crate::resources::ResourceId;
@@ -212,6 +212,10 @@ impl Transaction<'_> {
             (OperationKind::RestoreVm | OperationKind::TestBackup, Subject::Vm(vm)) => {
                 return self.cancel_restore(vm, reason);
             }
+            (OperationKind::DeleteVm, Subject::Vm(vm)) => {
+                self.end_operation(id, cancelled);
+                self.undo_deletion(vm, StartPolicy::LeaveStopped);
+            }
             (_, Subject::Vm(vm)) => {
                 let before = previous_target.filter(|_| kind == OperationKind::StartVm);
                 if before.is_none() {
@@ -250,7 +254,7 @@ impl Transaction<'_> {
             let Some(operation) = self.operation(*id) else { continue };
             let has_begun = operation.is_open() && operation.status.queued.is_none();
             if has_begun && operation.spec.deadline <= self.clock {
-                let reason = format!("timed out: {}", self.operation_step(operation).detail);
+                let mut reason = format!("timed out: {}", self.operation_step(operation).detail);
                 let (kind, subject) = (operation.spec.kind, operation.spec.subject);
                 match (kind, subject) {
                     (kind, OperationSubject::Vm(vm)) if kind.is_migration() => {
@@ -260,6 +264,17 @@ impl Transaction<'_> {
                     }
                     (OperationKind::MoveDisks, OperationSubject::Vm(vm)) => {
                         self.cancel_disk_move(vm);
+                    }
+                    (OperationKind::DeleteVm, OperationSubject::Vm(vm)) if !self.is_from_0_2 => {
+                        reason.push_str("; the host will still delete the VM");
+                        if self.vm(vm).is_some_and(|vm| vm.status.trash.is_some()) {
+                            reason.push_str(", unless you run `novacron trash restore`");
+                        }
+                    }
+                    (OperationKind::RecoverVm, OperationSubject::Vm(vm))
+                        if self.vm(vm).is_some_and(|vm| vm.trash_source().is_some()) =>
+                    {
+                        reason.push_str("; the host will still restore the VM");
                     }
                     (OperationKind::RecoverVm, OperationSubject::Vm(vm)) => {
                         self.update_vm(vm, StoredVmStatus::withdraw_recreation);

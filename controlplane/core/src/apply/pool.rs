@@ -46,6 +46,7 @@ impl Lifecycle for StoragePoolSpec {
         if let Some(user) = tx.describe_pool_use(pool) {
             return Err(conflict!("cannot delete {pool}: {user}"));
         }
+        tx.forget_trash(|place| place.pool() == Some(&pool.meta.name));
         let outcome = tx.delete(pool);
         tx.publish_pool(&pool.meta.name);
         Ok(outcome)
@@ -96,7 +97,10 @@ impl Transaction<'_> {
         // Storage that is permanently lost cannot be emptied. Deleting its pool deletes no data.
         self.pool_hosts(pool, PoolHealth::Ready).next()?;
         match (self.pool_volumes(pool).len(), status.removals.len()) {
-            (0, 0) => None,
+            (0, 0) => {
+                let entry = self.trash.kept_at(|place| place.pool() == name)?;
+                Some(format!("its trash has {entry}; restore or purge that first"))
+            }
             (0, vms) => Some(format!("the disks of {vms} deleted VM(s) are still being removed")),
             (volumes, _) => Some(format!("it has {volumes} volume(s); delete or move them first")),
         }
@@ -208,6 +212,7 @@ fn removal_from(vm: &Vm, pool: &Name, size: ByteCount) -> PendingRemoval {
         name: vm.meta.name.clone(),
         project: unless_default(&vm.meta.project),
         deletes_root: deletes,
+        trash: vm.status.trash,
         deleted_disks: deleted().map(|disk| disk.name.clone()).collect(),
     };
     PendingRemoval { request, kept: size.saturating_sub(freed) }

@@ -19,11 +19,11 @@ use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::{
     ConsoleKind, DiskOrigin, LocalOverride, StopMode, TargetState, VmSpec,
 };
-use novacron_protocol::{ByteCount, Generation, HostId, LogIndex, OperationId, VmId};
+use novacron_protocol::{ByteCount, Generation, HostId, LogIndex, ObjectId, OperationId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
-use crate::command::{NewVm, StartPolicy};
+use crate::command::NewVm;
 use crate::constraints::{self, FilterReason};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
@@ -112,10 +112,7 @@ impl Transaction<'_> {
                 new.name
             ));
         }
-        let target = match new.start {
-            StartPolicy::Start => TargetState::Running,
-            StartPolicy::LeaveStopped => TargetState::Stopped,
-        };
+        let target = new.start.target();
         let domain_name = self.substitute_domain_name(new.id, &new.name);
         let status =
             StoredVmStatus { domain_name, boot, media, target, ..StoredVmStatus::default() };
@@ -144,7 +141,7 @@ impl Transaction<'_> {
         operation: OperationId,
         expected: Option<LogIndex>,
     ) -> ApplyResult {
-        if matches!(action, VmAction::Delete { keep_disks: true })
+        if matches!(action, VmAction::Delete { keep_disks: true, .. })
             && let Some(vm) = self.vm(id).filter(|vm| !vm.status.keeps_disks)
         {
             self.check_volume_count(vm, vm.spec.disks.len() + 1)?;
@@ -183,10 +180,8 @@ impl Transaction<'_> {
             status.rollbacks += u32::from(matches!(action, VmAction::Revert(_)));
             status.actions += u32::from(intent.one_shot.is_some());
             status.action = intent.one_shot;
-            // A repeated delete, such as one by label, must not revoke a request to keep the disks.
-            let is_keeping = status.keeps_disks && status.target == TargetState::Absent;
-            status.keeps_disks = is_keeping || *action == VmAction::Delete { keep_disks: true };
         });
+        self.choose_retention(id, action, operation);
         let message = format!("VM {name}: {} accepted", intent.kind);
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         self.retarget(id, intent.target, intent.stop_mode);
@@ -195,6 +190,25 @@ impl Transaction<'_> {
             self.end_operation(operation, OperationStatus::Done);
         }
         Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Records what `action` leaves of a VM. A trash entry gets the id of the deletion's `operation`.
+    fn choose_retention(&mut self, id: VmId, action: &VmAction, operation: OperationId) {
+        let Some(vm) = self.vm(id) else { return };
+        let (keep_disks, purge) = match *action {
+            VmAction::Delete { keep_disks, purge } => (keep_disks, purge),
+            _ => (false, true),
+        };
+        // A repeated delete, such as one by label, must not revoke a request to keep the disks.
+        if vm.status.keeps_disks && vm.status.target == TargetState::Absent {
+            return;
+        }
+        let has_entry = (self.uses_trash(purge) || (keep_disks && !self.is_from_0_2))
+            && !self.is_on_cloud_host(vm);
+        let entry = vm.status.trash.unwrap_or(ObjectId::from_uuid(operation.as_uuid()));
+        self.update_vm(id, |status| {
+            (status.keeps_disks, status.trash) = (keep_disks, has_entry.then_some(entry));
+        });
     }
 
     /// Sets a VM's desired power state, to be sent to its agent. `TargetState::Absent` deletes the
@@ -338,6 +352,7 @@ impl Transaction<'_> {
             self.end_operation(deletion, OperationStatus::Done);
         }
         self.cancel_queue(id, "the VM was deleted");
+        self.remember_deleted(id);
         if self.vm(id).is_some_and(|vm| vm.status.keeps_disks) {
             self.retain_last_replica(id);
         }

@@ -19,11 +19,13 @@ pub enum BackupCommand {
         backup: ObjectId,
         protected: bool,
     },
-    /// Marks a backup for removal from its repository.
+    /// Moves a backup to the trash, or with `purge` marks it for removal from its repository.
     Delete {
         backup: ObjectId,
         operation: OperationId,
         expected: Option<LogIndex>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        purge: bool,
     },
 }
 

@@ -4,7 +4,7 @@ use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::storage::missing::DiskSource;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{ConsoleKind, LocalOverride, VmSpec};
+use novacron_protocol::vm::{ConsoleKind, LocalOverride, TargetState, VmSpec};
 use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -141,6 +141,15 @@ pub struct NewClone {
 pub enum StartPolicy {
     Start,
     LeaveStopped,
+}
+
+impl StartPolicy {
+    pub(crate) const fn target(self) -> TargetState {
+        match self {
+            Self::Start => TargetState::Running,
+            Self::LeaveStopped => TargetState::Stopped,
+        }
+    }
 }
 
 /// A boot test of a backup.

@@ -29,7 +29,7 @@ pub fn survey(state: &State, vm: &Vm) -> Option<MissingDisks> {
         let host = state.host_name(Some(replica.host));
         let mut effect = format!("move to host {host} and use the replica of all disks");
         if !vm.misses_all_disks() {
-            effect.push_str("; the intact disks become volumes");
+            effect.push_str("; the intact disks stay in the trash");
         }
         let obstacle = replica_obstacle(state, vm, replica.host);
         options.push(option(DiskSource::Replica, replica.at, effect, obstacle));

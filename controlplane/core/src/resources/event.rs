@@ -160,6 +160,24 @@ pub enum EventKind {
     /// An admin announced that another machine, or a new installation, takes the host's place.
     #[strum(to_string = "host.replaced")]
     HostReplaced,
+    /// Deleted or replaced data has arrived in the trash.
+    #[strum(to_string = "trash.added")]
+    TrashAdded,
+    /// A trash entry is being brought back.
+    #[strum(to_string = "trash.restored")]
+    TrashRestored,
+    /// A trash entry is being deleted for good, on request or because it has expired.
+    #[strum(to_string = "trash.purged")]
+    TrashPurged,
+    /// A host purged a trash entry early, because its pool was short of space.
+    #[strum(to_string = "trash.evicted")]
+    TrashEvicted,
+    /// No host has files of a trash entry any more.
+    #[strum(to_string = "trash.removed")]
+    TrashRemoved,
+    /// The time for which the trash keeps data was changed.
+    #[strum(to_string = "trash.configured")]
+    TrashConfigured,
     /// A host replaced an expired certificate, or one from a retired CA, by proving that it holds
     /// the key.
     #[strum(to_string = "host.reenrolled")]

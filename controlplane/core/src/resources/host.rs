@@ -176,8 +176,8 @@ pub struct HostStatus {
     /// VMs that failed over from this host to another. Their outdated copies are still on this
     /// host, and its agent must stop or remove them.
     pub leftovers: Vec<DesiredVm>,
-    /// VMs whose unused disk replicas this host has yet to turn into volumes, each with the project
-    /// of those volumes. `None` is the default project.
+    /// VMs whose unused disk replicas this host has yet to set aside, each with the project of
+    /// the trash entry. `None` is the default project.
     pub retained_replicas: BTreeMap<VmId, Option<Name>>,
     /// BLAKE3 hash of the public key with which the host joined. `None` if the cluster was restored
     /// from a backup that predates the join.

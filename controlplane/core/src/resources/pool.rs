@@ -100,6 +100,13 @@ impl Vm {
         (root.1 > ByteCount::ZERO).then_some(root).into_iter().chain(data)
     }
 
+    /// The pool and name of each disk. The root disk has no name.
+    pub(crate) fn disk_places(&self) -> impl Iterator<Item = (Option<&Name>, Option<&Name>)> {
+        let root =
+            (self.root_disk() > ByteCount::ZERO).then_some((self.spec.root.pool.as_ref(), None));
+        root.into_iter().chain(self.spec.disks.iter().map(|it| (it.pool.as_ref(), Some(&it.name))))
+    }
+
     /// The space that the VM takes in each pool.
     pub(crate) fn pool_charges(&self) -> BTreeMap<Name, ByteCount> {
         self.disk_usage().pools

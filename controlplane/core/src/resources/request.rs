@@ -13,7 +13,12 @@ pub enum VmAction {
     Start,
     Stop(StopMode),
     Restart(StopMode),
-    Delete { keep_disks: bool },
+    /// `keep_disks` turns the disks into volumes. Otherwise they move to the trash, unless `purge` is set.
+    Delete {
+        keep_disks: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        purge: bool,
+    },
     Pause,
     Resume,
     Reset,

@@ -98,6 +98,7 @@ impl Spec for VmSpec {
         .chain(vm.status.preemption.as_ref().map(|_| VmKey::Preempted))
         .chain(vm.status.restore.as_ref().map(|restore| VmKey::Restoring(restore.manifest)))
         .chain(vm.source().map(VmKey::CloneOf))
+        .chain(vm.status.trash.or(vm.trash_source()).map(VmKey::Trash))
         .chain(vm.volumes().map(VmKey::Volume))
         .chain(vm.preemptor().map(VmKey::VictimOf))
         .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
@@ -159,6 +160,8 @@ pub enum VmKey {
     CloneOf(VmId),
     /// Indexes VMs that lack disks after their host was replaced.
     RecoversDisks,
+    /// Indexes VMs by the trash entry that they are moving to, or being restored from.
+    Trash(ObjectId),
 }
 
 impl VmKey {
@@ -276,8 +279,11 @@ pub struct StoredVmStatus {
     /// The restore in progress. It is set exactly if `origin` is `Backup`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<DesiredRestore>>,
-    /// Whether deleting the VM keeps its disks as volumes.
+    /// Whether deleting the VM keeps its disks; see [`DiskRetention::All`].
     pub keeps_disks: bool,
+    /// See [`DesiredVm::trash`]. Set only while the VM is being deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trash: Option<ObjectId>,
     /// Whether this record was imported, after a restore of the control plane, from a host that was
     /// only removing its copy. The VM may be alive elsewhere, so its shared disks must stay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -383,6 +389,7 @@ impl Default for StoredVmStatus {
             recovers_disks: false,
             restore: None,
             keeps_disks: false,
+            trash: None,
             is_stale_copy: false,
             detached: Vec::new(),
             detached_size: ByteCount::ZERO,
@@ -596,8 +603,14 @@ impl Vm {
             DiskOrigin::Image
             | DiskOrigin::Replica
             | DiskOrigin::Backup
-            | DiskOrigin::Recreated => None,
+            | DiskOrigin::Recreated
+            | DiskOrigin::Trash(..) => None,
         }
+    }
+
+    /// The trash entry from which the VM is getting its disks.
+    pub(crate) fn trash_source(&self) -> Option<ObjectId> {
+        if let DiskOrigin::Trash(entry, _) = self.status.origin { Some(entry) } else { None }
     }
 
     /// Returns the VM's assigned host and, during a migration, the other host involved.
@@ -742,6 +755,7 @@ impl Vm {
             ports: self.status.ports.clone(),
             cluster_move: None,
             claim: self.status.claim,
+            trash: self.status.trash,
             retention: match self.status.target {
                 // Users cannot delete a protected VM, but a failed clone is deleted automatically.
                 TargetState::Absent if self.status.keeps_disks || self.spec.delete_protection => {

@@ -104,6 +104,9 @@ impl State {
                 let (found, phrase) = self.transfer_of(vm)?;
                 (found == activity).then_some(phrase)
             }
+            A::Restoring if vm.trash_source().is_some() => {
+                Some("is being restored from the trash; wait for the end".to_owned())
+            }
             A::Restoring | A::RestoringLive => when(
                 vm.status.restore.is_some()
                     && vm.depends_on_backup() == (activity == A::RestoringLive),

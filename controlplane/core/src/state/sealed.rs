@@ -4,7 +4,7 @@
 //! Otherwise a rotation retires its key, and the value is lost.
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::wire::desired::DesiredVm;
@@ -107,7 +107,7 @@ impl State {
         let mut add = |holder, purpose: SealPurpose<'a>, value: Option<&'a Sealed>| {
             fields.extend(value.map(|value| SealedField { holder, purpose, value }));
         };
-        for vm in self.vms() {
+        for vm in self.vms().chain(self.trash.deleted_vms.values().map(|deleted| &deleted.vm)) {
             let value = vm.spec.cloud_init.sealed_user_data.as_ref();
             add(Some(ResourceId::Vm(vm.meta.id)), SealPurpose::Project(&vm.meta.project), value);
         }
@@ -161,9 +161,13 @@ impl State {
         };
         let all = &mut self.resources;
         match value.holder {
-            Some(ResourceId::Vm(id)) => rewrite(&mut all.vms, id, |spec, _| {
-                swap(spec.cloud_init.sealed_user_data.as_mut());
-            }),
+            Some(ResourceId::Vm(id)) => {
+                rewrite(&mut all.vms, id, |spec, _| {
+                    swap(spec.cloud_init.sealed_user_data.as_mut());
+                });
+                let deleted = self.trash.deleted_vms.get_mut(&id).map(Arc::make_mut);
+                swap(deleted.and_then(|it| it.vm.spec.cloud_init.sealed_user_data.as_mut()));
+            }
             Some(ResourceId::Host(id)) => rewrite(&mut all.hosts, id, |_, status| {
                 for vm in &mut status.leftovers {
                     swap(vm.spec.cloud_init.sealed_user_data.as_mut());

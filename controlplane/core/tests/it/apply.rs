@@ -21,6 +21,7 @@ mod request_order;
 pub(crate) mod restores;
 mod schedules;
 mod sites;
+mod trash;
 mod volume_moves;
 
 use novacron_controlplane_core::apply::RaftConfiguration;
@@ -68,7 +69,7 @@ fn a_vm_lives_from_create_to_delete() {
     lab.act(1, VmAction::Stop(StopMode::Graceful), 3).unwrap();
     lab.report(1, VmState::Stopping, "").unwrap();
     lab.report(1, VmState::Stopped, "").unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 4).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 4).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     assert!(lab.state.vm(vm(1)).is_none());
     assert_eq!(lab.state.host(host(1)).unwrap().status.allocated.vms, 0);

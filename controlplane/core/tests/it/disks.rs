@@ -148,8 +148,8 @@ fn delete_keeps_disks_only_on_the_assigned_host() {
         lab.apply(VmCommand::Place { vm: vm(n), host: host(1) }).unwrap();
         lab.report(n, VmState::Running, "").unwrap();
     }
-    lab.act(1, VmAction::Delete { keep_disks: true }, 700).unwrap();
-    lab.act(2, VmAction::Delete { keep_disks: false }, 701).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 700).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false, purge: false }, 701).unwrap();
     let desired = lab.state.desired_set(host(1)).unwrap();
     assert_eq!(
         desired.vms.iter().map(|vm| vm.retention).collect::<Vec<_>>(),
@@ -161,7 +161,7 @@ fn delete_keeps_disks_only_on_the_assigned_host() {
     let (vm, to, operation) = (vm(3), Some(host(2)), operation(702));
     lab.apply(VmCommand::Migrate { vm, to, operation, expected: None, auto_converge: false })
         .unwrap();
-    lab.act(3, VmAction::Delete { keep_disks: true }, 703).unwrap();
+    lab.act(3, VmAction::Delete { keep_disks: true, purge: false }, 703).unwrap();
     let desired = lab.state.desired_set(host(2)).unwrap();
     assert_eq!(desired.vms[0].retention, DiskRetention::DetachedOnly);
 }
@@ -259,13 +259,19 @@ fn a_clone_gets_all_disks_before_its_source_loses_any() {
     spec.disks.remove(1);
     let why = "VM db is being cloned; wait for clone copy-2 to finish, or delete the clone";
     assert_eq!(lab.edit(1, spec.clone(), 700).unwrap_err().message, why);
-    assert_eq!(lab.act(1, VmAction::Delete { keep_disks: false }, 701).unwrap_err().message, why);
-    assert_eq!(lab.act(1, VmAction::Delete { keep_disks: true }, 702).unwrap_err().message, why);
+    assert_eq!(
+        lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 701).unwrap_err().message,
+        why
+    );
+    assert_eq!(
+        lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 702).unwrap_err().message,
+        why
+    );
     let copied = lab.edit(2, spec.clone(), 703).unwrap_err();
     assert_eq!(copied.message, "the disks of VM copy-2 are still being copied");
     lab.report(2, VmState::Running, "").unwrap();
     lab.edit(1, spec, 704).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 705).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 705).unwrap();
 }
 
 #[test]
@@ -286,7 +292,7 @@ fn deleting_and_claiming_a_volume_exclude_each_other() {
     create(&mut lab, 1).unwrap();
     let wanted = delete(&mut lab).unwrap_err();
     assert_eq!(wanted.message, "VM web-1 has claimed volume old-data; detach it first");
-    lab.act(1, VmAction::Delete { keep_disks: false }, 700).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 700).unwrap();
     delete(&mut lab).unwrap();
     let other = Volume { id: VolumeId::from_uuid(fixture::id(61)), ..volume() };
     report_volumes(&mut lab, 1, &[&volume(), &other]);
@@ -359,7 +365,7 @@ fn adoption_preserves_the_domain_and_its_disks() {
     );
     let larger = VmSpec { cpus: VcpuCount(3), ..desired.spec };
     lab.edit(1, larger, 2).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 3).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 3).unwrap();
     assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].retention, DiskRetention::Volumes);
 }
 
@@ -462,14 +468,14 @@ fn protected_vm_cannot_be_deleted_until_the_protection_is_removed() {
     assert!(!new.spec.for_clone().delete_protection);
     lab.apply(VmCommand::Create(new)).unwrap();
     for result in [
-        lab.act(1, VmAction::Delete { keep_disks: false }, 700),
-        lab.act(1, VmAction::Delete { keep_disks: true }, 701),
+        lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 700),
+        lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 701),
         lab.apply(OperationCommand::Cancel { operation }),
     ] {
         assert!(result.unwrap_err().message.contains("delete protection"));
     }
     lab.edit(1, unprotected, 702).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 703).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 703).unwrap();
     assert_eq!(lab.state.vm(vm(1)), None);
 }
 
@@ -479,7 +485,7 @@ fn repeated_delete_still_keeps_the_disks() {
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: true }, 700).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 701).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 700).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 701).unwrap();
     assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].retention, DiskRetention::All);
 }

@@ -94,7 +94,7 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
                 1 => VmAction::Stop(StopMode::Graceful),
                 2 => VmAction::Stop(StopMode::Force),
                 3 => VmAction::Restart(StopMode::Graceful),
-                _ => VmAction::Delete { keep_disks: false },
+                _ => VmAction::Delete { keep_disks: false, purge: false },
             };
             lab.act(n, action, op)
         }

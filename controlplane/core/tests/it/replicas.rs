@@ -331,7 +331,7 @@ fn invalid_replication_settings_are_rejected() {
     assert_eq!((replica_host(&lab), parts(&lab, 1), parts(&lab, 2)), (None, vec![], vec![]));
     lab.edit(1, spec(EVERY), 82).unwrap();
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 83).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 83).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     assert_eq!((lab.state.vm(vm(1)), parts(&lab, 2)), (None, vec![]));
 }
@@ -390,7 +390,7 @@ fn failover_without_a_replica_keeps_the_old_disks_even_if_the_vm_is_deleted() {
         lose(&mut lab, host(1), scope);
         settle(&mut lab, &mut fleet, at(1));
         assert_eq!(db(&lab.state).status.host, Some(host(2)));
-        lab.act(1, VmAction::Delete { keep_disks: false }, 81).unwrap();
+        lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 81).unwrap();
         lab.report(1, VmState::Absent, "").unwrap();
         let left = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
         assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
@@ -405,7 +405,7 @@ fn last_replica_is_retained_when_replication_ends() {
         lose(&mut lab, host(1), FailoverScope::Protected);
         lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
         if deletes {
-            lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
+            lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 80).unwrap();
         } else {
             lab.edit(1, spec(None), 80).unwrap();
         }
@@ -426,7 +426,7 @@ fn replica_of_a_failed_vm_is_retained_unless_the_vm_has_run_since() {
         report_replica(&mut lab, host(2), Some(NOON));
         lab.report(1, VmState::Failed, "a disk is missing").unwrap();
         lab.report(1, later, "").unwrap();
-        lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
+        lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 80).unwrap();
         lab.report(1, VmState::Absent, "").unwrap();
         assert_eq!(parts(&lab, 2), expected);
     }
@@ -441,7 +441,7 @@ fn replica_is_retained_if_its_host_fails_before_promoting_it() {
         settle(&mut lab, &mut fleet, at(1));
     }
     assert_eq!(db(&lab.state).status.host, Some(host(2)), "the VM waits for its replica's host");
-    lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 80).unwrap();
     settle(&mut lab, &mut fleet, at(2));
     assert_eq!(parts(&lab, 2), [ReplicationSide::Retain(None)]);
     let left = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
@@ -489,7 +489,7 @@ fn image_of_a_retained_replica_cannot_be_deleted() {
     report_replica(&mut lab, host(2), Some(NOON));
     lose(&mut lab, host(1), FailoverScope::Protected);
     lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: true }, 80).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 80).unwrap();
     let deleted = lab.apply(Command::Delete { id: ResourceId::Image(id), expected: None });
     assert!(deleted.unwrap_err().message.contains("remove its label `retained-replica`"));
 }

@@ -188,7 +188,7 @@ fn recovery_reimports_lost_changes_from_the_hosts() {
     lab.create_vm(1, "web").unwrap();
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     let left = lab.state.clone();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     lab.create_vm(2, "web").unwrap();
     lab.apply(VmCommand::Place { vm: vm(2), host: host(2) }).unwrap();
@@ -310,7 +310,7 @@ fn host_that_joined_after_the_backup_reregisters_unless_removed() {
         vms: vec![],
     })
     .expect_err("a host resyncs once");
-    lab.act(1, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     lab.apply(Command::delete::<HostSpec>(host(1), None)).unwrap();
     assert!(lab.apply(adopt).is_err(), "it was removed since");
@@ -407,9 +407,9 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
             let action = match test_step {
                 TestStep::Stop(_) => VmAction::Stop(StopMode::Graceful),
                 TestStep::Start(_) => VmAction::Start,
-                _ => VmAction::Delete { keep_disks: false },
+                _ => VmAction::Delete { keep_disks: false, purge: false },
             };
-            let is_deleted = action == VmAction::Delete { keep_disks: false };
+            let is_deleted = action == VmAction::Delete { keep_disks: false, purge: false };
             let done = lab.act(n, action, op);
             if is_deleted && lab.state.vm(vm(n)).is_some() {
                 lab.report(n, VmState::Absent, "").unwrap();

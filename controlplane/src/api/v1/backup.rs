@@ -3,5 +3,5 @@
 pub(super) mod catalog;
 mod files;
 pub(super) mod repository;
-mod restore;
+pub(super) mod restore;
 pub(super) mod schedule;

@@ -31,7 +31,7 @@ const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A comparison of a repository with the catalog.
 struct Listing {
-    /// The ids in the repository.
+    /// The ids in the repository, except those in the trash.
     backups: BTreeSet<String>,
     /// The ids of backups in the catalog that the repository lacks.
     missing: Vec<String>,
@@ -124,6 +124,11 @@ impl RepositoryWorker<'_> {
         let step = MaintenanceStep::Prune { now: self.context.source.clock.timestamp(), immediate };
         let StepOutput { freed, stored, waiting_packs, .. } = self.run(step).await?;
         let mut message = format!("{deleted} backup(s) deleted, {freed} freed, {stored} stored");
+        let state = self.context.state();
+        let trashed = state.trash().entries().filter_map(|entry| entry.backup.as_ref());
+        if let count @ 1.. = trashed.filter(|it| it.spec.repository == self.access.id).count() {
+            message += &format!("; {count} backup(s) in the trash still take space");
+        }
         if waiting_packs > 0 {
             message += &format!("; a later prune frees {waiting_packs} unused pack(s)");
         }
@@ -233,7 +238,9 @@ impl RepositoryWorker<'_> {
     async fn list(&self) -> Result<Listing> {
         // Comparing with the earlier state ignores backups that complete or are deleted meanwhile.
         let before = self.context.state();
-        let StepOutput { backups, protected, .. } = self.run(MaintenanceStep::List).await?;
+        let StepOutput { mut backups, protected, .. } = self.run(MaintenanceStep::List).await?;
+        backups
+            .retain(|id| !id.parse().is_ok_and(|id| before.is_backup_trashed(self.access.id, id)));
         let (mut missing, mut flags) = (Vec::new(), BTreeMap::new());
         let wanted = retention::protected_manifests(&before);
         // A catalog entry from before a control-plane restore may lack a later protection.

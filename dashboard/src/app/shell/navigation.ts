@@ -26,6 +26,7 @@ import {
   ScrollText,
   Server,
   ShieldCheck,
+  Trash2,
   Users,
 } from "lucide-react";
 import { type Schema, usePermissions } from "~/api";
@@ -48,6 +49,7 @@ const GROUPS: Record<string, Destination[]> = {
     { label: "Instance groups", to: paths.groups(), icon: Boxes, reads: "vms" },
     { label: "Images", to: paths.images(), icon: Disc3, reads: "images", key: "i" },
     { label: "Volumes", to: paths.volumes(), icon: HardDrive, reads: "volumes" },
+    { label: "Trash", to: paths.trash(), icon: Trash2, reads: "trash" },
     { label: "Storage pools", to: paths.pools(), icon: Database, reads: "pools" },
     { label: "Backups", to: paths.backups(), icon: Archive, reads: "backups", key: "b" },
     { label: "Schedules", to: paths.schedules(), icon: CalendarClock, reads: "schedules" },

@@ -1,5 +1,6 @@
 // The menu of a backup.
 
+import { offerUndo } from "~/pages/trash/restore";
 import { api, errorText, unwrap, waitForOperation } from "~/api";
 import { type MenuItem, type MenuItems, toast } from "~/ui";
 import { useDialog } from "../access/shared";
@@ -33,6 +34,7 @@ export function useBackupActions(onRemoved?: () => void) {
     async function remove() {
       const accepted = await unwrap(api.DELETE("/api/v1/backups/{backup}", { params }));
       waitForOperation(accepted.operation).catch(showError);
+      void offerUndo(backup);
       onRemoved?.();
     }
     const hasData = ["complete", "damaged"].includes(state);
@@ -56,7 +58,7 @@ export function useBackupActions(onRemoved?: () => void) {
           name,
           typed: state !== "failed",
           needs: ["delete", "backups", project],
-          consequence: "The backup cannot be recovered. Other backups are not affected.",
+          consequence: "The backup can be brought back only while it is in the trash. Other backups are not affected.",
           run: remove,
         }),
         disabledReason: backup.protected ? "The backup is protected" : undefined,

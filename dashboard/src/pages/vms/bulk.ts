@@ -97,7 +97,7 @@ export const BULK_ACTIONS: BulkAction[] = [
     verb: "delete",
     danger: true,
     description:
-      "The VMs are deleted with their snapshots and, unless you keep them, their disks. This cannot be undone.",
+      "The VMs are deleted with their snapshots and, unless you keep them, their disks. They can be brought back only while they are in the trash.",
     skipReason: (vm) =>
       vm.spec.delete_protection ? "protected from deletion" : obstacle(vm, "delete"),
     send: (vm, { keepDisks }) =>

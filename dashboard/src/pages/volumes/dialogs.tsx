@@ -1,5 +1,6 @@
 // Dialogs that create, grow, move and delete volumes.
 
+import { offerUndo } from "~/pages/trash/restore";
 import { useState } from "react";
 import { api, type Schema, unwrap, useList, usePermissions, useProject } from "~/api";
 import { watchOperation } from "~/api/live/operations";
@@ -123,7 +124,7 @@ export function MoveVolumeDialog({ volume, onClose }: Props) {
 
 /** Deletes a volume after the user has typed its name. */
 export function DeleteVolumeDialog({ volume, onClose }: Props) {
-  const remove = () => unwrap(api.DELETE("/api/v1/volumes/{volume}", { params: target(volume) }));
+  const remove = () => unwrap(api.DELETE("/api/v1/volumes/{volume}", { params: target(volume) })).then(() => offerUndo(volume));
   return (
     <ConfirmDialog
       title={`Delete volume ${volume.name}`}
@@ -132,7 +133,7 @@ export function DeleteVolumeDialog({ volume, onClose }: Props) {
       onConfirm={remove}
       onClose={onClose}
     >
-      This permanently deletes the volume and its data.
+      The volume can be brought back only while it is in the trash.
     </ConfirmDialog>
   );
 }

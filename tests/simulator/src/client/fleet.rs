@@ -78,7 +78,10 @@ impl FleetWorkload {
                     0 | 1 => VmAction::Start,
                     2 | 3 => VmAction::Stop(mode),
                     4 | 5 => VmAction::Restart(mode),
-                    _ => VmAction::Delete { keep_disks: self.created.is_multiple_of(2) },
+                    _ => VmAction::Delete {
+                        keep_disks: self.created.is_multiple_of(2),
+                        purge: false,
+                    },
                 };
                 self.deleting = matches!(action, VmAction::Delete { .. }).then_some(vm);
                 self.last = Some((vm, operation));

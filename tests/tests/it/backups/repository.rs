@@ -139,7 +139,7 @@ mod long {
             fails(lab, "repository verify default", first.meta.name.as_str())?;
             ensure!(show(lab, &first)?.state == BackupState::Damaged);
             let second = back_up(lab)?;
-            succeeds(lab, &format!("backup delete {}", first.meta.id), "")?;
+            succeeds(lab, &format!("backup delete {} --purge", first.meta.id), "")?;
             succeeds(lab, "repository prune default --immediate", "0 backup(s) deleted")?;
             ensure!(!fs::exists(pack.trim())?, "the damaged pack remains");
             succeeds(lab, "repository verify default", "1 backup(s) are intact")?;
@@ -223,7 +223,7 @@ mod integrations {
             minio.start()?;
             succeeds(lab, &format!("operation wait {}", operation.trim()), "")?;
 
-            fails(lab, &format!("backup delete {}", first.meta.id), "Object Lock")?;
+            fails(lab, &format!("backup delete {} --purge", first.meta.id), "Object Lock")?;
             succeeds(lab, "repository edit s3 --keep-last 1", "")?;
             succeeds(lab, "repository prune s3 --immediate", "0 backup(s) deleted")?;
             succeeds(lab, "repository verify s3", "2 backup(s) are intact")?;

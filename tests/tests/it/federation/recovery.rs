@@ -1,5 +1,7 @@
 //! Guests fail over to the other cluster and back, with their data.
 
+use crate::storage::trash;
+
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -11,7 +13,6 @@ use novacron_tests::lab::hypervisor::{Driver, qemu_pids};
 use novacron_tests::lab::testing::CpuLoad;
 use novacron_tests::lab::{Lab, guest};
 use novacron_tests::wait;
-use serde_json::Value;
 
 const VMS: [&str; 3] = ["db", "app", "web"];
 const LIMIT: Duration = Duration::from_secs(240);
@@ -93,10 +94,10 @@ fn wait_ready(lab: &Lab) -> Result<RecoveryPlanView> {
     plan.with_context(|| format!("{:?}", show(lab)))
 }
 
-fn wait_volumes(lab: &Lab, count: usize) -> Result<()> {
-    wait::for_true("the old disks to become volumes", LIMIT, || {
-        let list: Value = lab.cli().json(&["volume", "list"])?;
-        Ok(list.get("items").unwrap_or(&list).as_array().map(Vec::len) == Some(count))
+fn wait_kept_disks(lab: &Lab, count: usize) -> Result<()> {
+    wait::for_true("the old disks to be kept", LIMIT, || {
+        let kept = trash::entries(lab)?.into_iter().filter(|entry| entry.expires_at.is_none());
+        Ok(kept.map(|entry| entry.disks.len()).sum::<usize>() == count)
     })
 }
 
@@ -176,7 +177,7 @@ mod long {
             wait::for_true("east to remove its copies", LIMIT, || {
                 Ok(east.fleet().vms()?.is_empty())
             })?;
-            wait_volumes(east, 2 * VMS.len())?;
+            wait_kept_disks(east, 2 * VMS.len())?;
             wait_ready(west)?;
             ensure!(wait_ready(east)?.role == RecoveryRole::Standby);
 
@@ -194,7 +195,7 @@ mod long {
             wait::for_true("west to remove its copies", LIMIT, || {
                 Ok(west.fleet().vms()?.is_empty())
             })?;
-            wait_volumes(west, 2 * VMS.len())?;
+            wait_kept_disks(west, 2 * VMS.len())?;
             let plan = wait_ready(east)?;
             ensure!((plan.role, plan.epoch) == (RecoveryRole::Owner, 2), "{plan:?}");
 
@@ -204,7 +205,7 @@ mod long {
                 Ok(west.hosts[0].files_about(&id)?.is_empty())
             })?;
             ensure!(east.fleet().vms()?.len() == VMS.len());
-            wait_volumes(east, 2 * VMS.len())
+            wait_kept_disks(east, 2 * VMS.len())
         })
     }
 
@@ -240,7 +241,7 @@ mod long {
             clusters.west.hosts[0].agent.start()?;
 
             let (east, west) = (&clusters.east, &clusters.west);
-            wait_volumes(east, 2 * VMS.len())?;
+            wait_kept_disks(east, 2 * VMS.len())?;
             ensure!(east.hosts[0].domains()?.is_empty(), "east still has its copies");
             let plan = wait_ready(west)?;
             ensure!((plan.role, plan.vms.len()) == (RecoveryRole::Owner, VMS.len()), "{plan:?}");

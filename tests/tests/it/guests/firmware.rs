@@ -73,7 +73,7 @@ fn firmware_state_is_reverted_cloned_and_kept_with_the_disks() -> Result<()> {
         run(lab, &["snapshot create box after", "clone box twin --stopped"])?;
         ensure!(state(lab, "twin")?.eq(&live), "the clone has other firmware state");
         let twin_files = state_files(lab, "twin")?;
-        run(lab, &["start twin", "delete twin"])?;
+        run(lab, &["start twin", "delete twin --purge"])?;
         ensure!(!twin_files.iter().any(|file| file.exists()), "a deleted VM left firmware state");
 
         let (host, id) = locate(lab, "box")?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use novacron_api::token::TokenCreated;
-use novacron_api::volume::VolumeView;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::Driver;
@@ -19,11 +19,12 @@ use novacron_tests::wait;
 
 use crate::backups::support::{back_up, backups_of};
 use crate::storage::copies::replica_disk;
+use crate::storage::trash;
 
 const LIMIT: Duration = Duration::from_secs(240);
 
 #[test]
-fn disks_left_by_a_link_cut_become_volumes_and_outlive_the_vm() -> Result<()> {
+fn disks_left_by_a_link_cut_outlive_the_vm_and_bring_it_back() -> Result<()> {
     let plan = Plan { name: "keep".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
     testing::with_lab(plan, CpuLoad::Low, |lab| {
         let fleet = lab.fleet();
@@ -48,16 +49,21 @@ fn disks_left_by_a_link_cut_become_volumes_and_outlive_the_vm() -> Result<()> {
         })?;
         lab.network.heal(host.number)?;
         wait::for_true("the old copy to be removed", LIMIT, || {
-            Ok(fleet.cli.run(&["event", "list"])?.contains("kept any disks as volumes"))
+            Ok(fleet.cli.run(&["event", "list"])?.contains("kept any disks"))
         })?;
 
         ensure_rejected(fleet.cli.run(&["vm", "delete", "db"]), "delete protection")?;
         fleet.cli.run(&["vm", "unprotect", "db"])?;
         fleet.cli.run(&["vm", "delete", "db"])?;
-        wait::for_true("both disks to be listed as volumes", LIMIT, || {
-            Ok(fleet.cli.json::<Vec<VolumeView>>(&["volume", "list"])?.len() == 2)
-        })?;
-        qemu_io("read", host.files_about(".db-data.qcow2")?.first().context("find the volume")?)
+        let old = trash::entry(lab, "db", TrashKind::OldCopy)?;
+        ensure!(old.expires_at.is_none() && old.disks.len() == 2);
+        ensure_rejected(fleet.cli.run(&["host", "delete", &from]), "its trash has old-copy db")?;
+
+        let deleted = trash::entry(lab, "db", TrashKind::Vm)?.id.to_string();
+        fleet.cli.run(&["trash", "restore", &deleted])?;
+        fleet.cli.run_line("vm recover db --from trash")?;
+        ensure!(trash::entry(lab, "db", TrashKind::OldCopy)?.host != old.host);
+        qemu_io("read", &host.vm_dir(&vm.meta.id.to_string()).join("data-data.qcow2"))
     })
 }
 
@@ -214,14 +220,13 @@ fn restore_cannot_overtake_a_backup_and_replaces_a_missing_disk() -> Result<()> 
         cli.run(&["operation", "wait", last.trim()])?;
         ensure!(qemu_io("read", &disk).is_err(), "the old backup has the new data");
 
+        trash::empty(lab)?;
         lab.network.cut(1)?;
         cli.run_line("vm snapshot create db last --detach")?;
-        let refused = cli.run_line(&format!("backup restore {old} --in-place --detach"))?;
+        let queued = cli.run_line(&format!("backup restore {old} --in-place --detach"))?;
         lab.network.heal(1)?;
-        ensure_rejected(
-            cli.run(&["operation", "wait", refused.trim()]),
-            "snapshots would be lost",
-        )?;
+        cli.run(&["operation", "wait", queued.trim()])?;
+        cli.run_line("trash restore db --in-place")?;
         cli.run_line("vm snapshot delete db last")?;
 
         let newest = backups_of(lab, "db")?[0].meta.id;
@@ -263,13 +268,13 @@ fn unchanged_vm_does_not_restart_without_its_directory() -> Result<()> {
 }
 
 /// Writes a fixed pattern to `disk`, or reads and verifies it, depending on `verb`.
-fn qemu_io(verb: &str, disk: &Path) -> Result<()> {
+pub(crate) fn qemu_io(verb: &str, disk: &Path) -> Result<()> {
     let command = format!("{verb} -P 0x5a 64k 64k");
     process::output(Command::new("qemu-io").args(["-f", "qcow2", "-c", &command]).arg(disk))
         .map(drop)
 }
 
-fn ensure_rejected(result: Result<String>, reason: &str) -> Result<()> {
+pub(crate) fn ensure_rejected(result: Result<String>, reason: &str) -> Result<()> {
     let error = format!("{:#}", result.err().context("the request was accepted")?);
     ensure!(error.contains(reason), "{error}");
     Ok(())

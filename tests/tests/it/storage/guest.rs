@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use novacron_api::pool::StoragePoolView;
+use novacron_protocol::storage::trash::TrashKind;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 
+use super::trash;
 use crate::backups::support::back_up;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -81,10 +83,15 @@ fn disk_operations(lab: &Lab, pool: &str) -> Result<()> {
     run(lab, "vm disk attach db kept --volume twin-root")?;
     assert_eq!(read(lab, "db")?, "twosix");
     run(lab, "vm delete db")?;
+    let deleted = trash::entry(lab, "db", TrashKind::Vm)?.id;
+    run(lab, &format!("trash restore {deleted} --start"))?;
+    assert_eq!(read(lab, "db")?, "twosix");
+    run(lab, "vm delete db")?;
     for volume in ["db-kept", "db-data", "twin-data"] {
         wait_volume(lab, volume)?;
         run(lab, &format!("volume delete {volume}"))?;
     }
+    trash::empty(lab)?;
     wait::for_true("an empty pool", LIMIT, || {
         view().map(|pool| pool.allocated.0 == 0 && pool.pending_removals == 0)
     })
@@ -129,7 +136,12 @@ fn firmware_fails_over(lab: &mut Lab, pool: &str) -> Result<()> {
         Ok(!lab.hosts[lost].vm_dir(&id).exists())
     })?;
     run(lab, "vm snapshot revert box new; vm delete box --keep-disks")?;
-    wait_volume(lab, "box-root")
+    wait_volume(lab, "box-root")?;
+    let kept = trash::entry(lab, "box", TrashKind::Vm)?;
+    ensure!(kept.expires_at.is_none());
+    run(lab, &format!("trash restore {}; vm snapshot revert box old", kept.id))?;
+    ensure!(state(lab)?.eq(&old), "the kept snapshot lost its firmware state");
+    Ok(())
 }
 
 mod long {
@@ -158,10 +170,8 @@ mod long {
     #[test]
     fn firmware_and_snapshots_fail_over_in_a_shared_directory() -> Result<()> {
         with_hosts("poolstate", |lab| {
-            let retained = lab.add_shared_pool("nas")?.join("retained");
-            firmware_fails_over(lab, "nas")?;
-            // The image, and the variables and TPM state of the VM and both snapshots.
-            wait::for_true("the kept files", LIMIT, || Ok(fs::read_dir(&retained)?.count() == 7))
+            lab.add_shared_pool("nas")?;
+            firmware_fails_over(lab, "nas")
         })
     }
 }

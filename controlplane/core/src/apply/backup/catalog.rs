@@ -7,8 +7,8 @@ use novacron_protocol::backup::catalog::{
 };
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
-use novacron_protocol::{Digest, HostId, LogIndex, Name, ObjectId, OperationId, UtcTime, VmId};
-use uuid::Uuid;
+use novacron_protocol::storage::trash::derived_id;
+use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, UtcTime, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -37,8 +37,8 @@ impl Transaction<'_> {
             BackupCommand::SetProtected { backup, protected } => {
                 self.protect_backup(*backup, *protected)
             }
-            BackupCommand::Delete { backup, operation, expected } => {
-                self.delete_backup(*backup, *operation, *expected)
+            BackupCommand::Delete { backup, operation, expected, purge } => {
+                self.delete_backup(*backup, *operation, *expected, *purge)
             }
         }
     }
@@ -99,7 +99,10 @@ impl Transaction<'_> {
             return Err(conflict!("VM {} is not in project {project}", origin.vm));
         }
         check_limit(self.backups_of(origin.vm).count(), BACKUPS_PER_VM_MAX, "backups per VM")?;
-        let id = store.get(manifest).map_or(manifest, |_| copy_id(repository, manifest));
+        // A copy in another repository is listed next to the original.
+        let is_taken = store.get(manifest).is_some() || self.trash.entry(manifest).is_some();
+        let copy = ObjectId::from_uuid(derived_id(manifest.as_uuid(), repository.as_bytes()));
+        let id = if is_taken { copy } else { manifest };
         let mut name = backup_name(origin);
         if store.by_name(project.as_str(), &name).is_some() {
             name = name_with_id_suffix(&name, id.as_bytes());
@@ -123,7 +126,7 @@ impl Transaction<'_> {
             (BackupOutcome::Failed { .. }, Some(_)) => job.is_some_and(|job| job.host == host),
             (BackupOutcome::Failed { .. }, None) => request.origin.schedule.is_some(),
         };
-        if !is_update {
+        if !is_update || self.is_backup_trashed(request.repository, request.manifest) {
             return Ok(Outcome::Done);
         }
         // Otherwise any host could supply the data from which a failover restores the VM.
@@ -238,11 +241,12 @@ impl Transaction<'_> {
         id: ObjectId,
         operation: OperationId,
         expected: Option<LogIndex>,
+        purge: bool,
     ) -> ApplyResult {
         let backup = self.resources.backups.require_unchanged(id, expected)?;
         self.check_backup_deletable(backup)?;
         self.begin_operation(operation, OperationKind::DeleteBackup, OperationSubject::Backup(id))?;
-        self.mark_backup_deleting(id)?;
+        self.discard_backup(id, purge)?;
         self.emit_for_backup(EventKind::Updated(ResourceKind::Backup), id, "is being deleted");
         Ok(Outcome::Operation(operation))
     }
@@ -260,12 +264,14 @@ impl Transaction<'_> {
         Err(conflict!("cannot delete {backup}: {cause}"))
     }
 
-    /// Requests the removal of a backup from its repository, unless it is protected or in use. A
-    /// failed backup has no manifest, and leaves the catalog at once.
-    pub(crate) fn mark_backup_deleting(&mut self, id: ObjectId) -> Result<(), Rejection> {
+    /// Moves a backup to the trash, or requests its removal from its repository, unless it is
+    /// protected or in use. A failed backup has no manifest, and leaves the catalog at once.
+    pub(crate) fn discard_backup(&mut self, id: ObjectId, purge: bool) -> Result<(), Rejection> {
         let backup = self.resources.backups.require(id)?;
         self.check_backup_deletable(backup)?;
-        if backup.status.metadata.is_some() {
+        if backup.status.metadata.is_some() && !backup.status.deleting && self.uses_trash(purge) {
+            self.trash_backup(backup.clone());
+        } else if backup.status.metadata.is_some() {
             self.modify::<BackupSpec, _>(id, |_, status| status.deleting = true);
         } else {
             self.forget_backup(id);
@@ -304,6 +310,7 @@ impl Transaction<'_> {
         let entry = match self.backup_at(repository, manifest) {
             Some(known) if known.state() == BackupState::Failed => Ok(known.clone()),
             Some(_) => return true,
+            None if self.is_backup_trashed(repository, manifest) => return true,
             None => self.new_backup(repository, manifest, &metadata.origin),
         };
         let Ok(mut backup) = entry else { return false };
@@ -332,15 +339,6 @@ impl Transaction<'_> {
             self.emit(kind, ResourceId::Backup(id), message);
         }
     }
-}
-
-/// Derives the catalog id of a backup's copy. It keeps the time prefix of the manifest's UUID, so
-/// that the copy is listed next to the original.
-fn copy_id(repository: ObjectId, manifest: ObjectId) -> ObjectId {
-    let digest = Digest::of(&[*repository.as_bytes(), *manifest.as_bytes()].concat());
-    let mut bytes = *manifest.as_bytes();
-    bytes[9..].copy_from_slice(&digest.0[..7]);
-    ObjectId::from_uuid(Uuid::from_bytes(bytes))
 }
 
 /// Returns a name such as `db-1-20260301-123005`, with the time in UTC.

@@ -65,6 +65,7 @@ impl Lifecycle for RepositorySpec {
         for backup in tx.backups_in(id).map(|it| it.meta.id).collect::<Vec<_>>() {
             tx.forget_backup(backup);
         }
+        tx.forget_trashed_backups(Some(id));
         tx.cancel_maintenance(id, "the repository was deleted");
         tx.touch_hosts_with_work();
         Ok(tx.delete(repository))
@@ -225,7 +226,11 @@ impl Transaction<'_> {
                     it.protection_saved = spec.protected;
                 });
             }
-            CatalogChange::Expired { backup } => _ = self.mark_backup_deleting(backup),
+            CatalogChange::Expired { backup } => {
+                let running = self.maintenance_queue(repository).next().map(|it| &it.task);
+                let purge = running == Some(&MaintenanceTask::Prune { immediate: true });
+                let _ = self.discard_backup(backup, purge);
+            }
             CatalogChange::Verified { backup, ref damage } => {
                 self.record_verification(backup, damage.clone());
             }

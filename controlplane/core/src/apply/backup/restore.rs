@@ -3,6 +3,9 @@
 //! A restore is part of its VM's desired state until the host reports that it has ended. A boot
 //! test is a live restore into a temporary VM.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use novacron_protocol::backup::catalog::{BackupMetadata, BackupState, ROOT_DISK};
 use novacron_protocol::backup::restore::{
     BootTestResult, DesiredRestore, RestorePurpose, RestoreStart, RestoreView,
@@ -61,7 +64,7 @@ impl State {
         let has_pool = |pool: &Name| {
             self.pool(pool).is_some_and(|it| it.spec.settings.allows(&backup.meta.project))
         };
-        adapted_spec(metadata_of(backup)?, has_image, has_pool)
+        adapted_spec(metadata_of(backup)?.into(), has_image, has_pool)
             .map_err(|error| conflict!("cannot restore {backup}: {error}"))
     }
 
@@ -81,8 +84,9 @@ impl State {
     /// still be restoring its shared disks.
     pub(crate) fn has_only_copy(&self, lost: &Host, vm: &Vm) -> bool {
         let needs_backup = vm.spec.ha == HaPolicy::Restore && !lost.status.given_up;
-        let is_restoring =
-            vm.status.restore.is_some() && self.has_shared_disks(vm) && !lost.status.given_up;
+        let is_restoring = (vm.status.restore.is_some() || self.awaits_trashed_disks(vm))
+            && self.has_shared_disks(vm)
+            && !lost.status.given_up;
         vm.is_only_on(lost)
             || is_restoring
             || (needs_backup && self.restore_for_failover(vm).is_none())
@@ -137,7 +141,13 @@ impl Transaction<'_> {
         let admission = self.admit(vm, request)?;
         // Earlier requests may yet stop the VM or delete its snapshots.
         let may_change = self.open_operation_of(id).or(self.queued_for(id).next()).is_some();
-        let purpose = self.check_replaceable(vm);
+        let saved = &metadata_of(backup)?.disks;
+        let is_whole = vm.disk_places().all(|(_, name)| {
+            let is_own = |it: &Name| it.as_str() == name.map_or(ROOT_DISK, Name::as_str);
+            saved.iter().any(|it| is_own(&it.name))
+                && (disks.is_empty() || disks.iter().any(is_own))
+        });
+        let purpose = self.check_replaceable(vm, is_whole);
         if admission == Admission::Queue && (may_change || purpose.is_ok()) {
             let work =
                 QueuedWork::RestoreInPlace { backup: backup.meta.id, disks: disks.to_vec(), start };
@@ -180,7 +190,12 @@ impl Transaction<'_> {
     }
 
     /// Checks that the disks of `vm` may be replaced now. Returns the purpose of such a restore.
-    fn check_replaceable(&self, vm: &Vm) -> Result<RestorePurpose, Rejection> {
+    /// Snapshots span all disks, so they can move to the trash only if the restore `is_whole`.
+    pub(crate) fn check_replaceable(
+        &self,
+        vm: &Vm,
+        is_whole: bool,
+    ) -> Result<RestorePurpose, Rejection> {
         let seen = vm.status.seen.as_ref();
         let (purpose, is_off) = if vm.depends_on_backup() {
             let up = [VmState::Running, VmState::Paused, VmState::Stopping];
@@ -193,10 +208,12 @@ impl Transaction<'_> {
             (RestorePurpose::InPlace, vm.is_confirmed_off() || is_broken)
         };
         let obstacle = if !vm.status.host.is_some_and(|host| self.is_connected(host)) {
-            "it has no reachable host; restore the backup as a new VM"
+            "it has no reachable host; restore it as a new VM"
         } else if !is_off {
             "it is not stopped; stop it first"
-        } else if seen.is_some_and(|seen| seen.has_snapshots) {
+        } else if !(is_whole && self.uses_trash(false))
+            && seen.is_some_and(|seen| seen.has_snapshots)
+        {
             "its snapshots would be lost; delete them or restore the backup as a new VM"
         } else {
             return Ok(purpose);
@@ -258,7 +275,7 @@ impl Transaction<'_> {
         let mut vm = self.new_vm(new, self.check_spec(&backup.meta.project, &new.spec)?)?;
         self.check_mac_addresses(&vm, &new.spec, &[])?;
         if new.id == backup.spec.origin.vm {
-            self.reuse_addresses(&mut vm, metadata_of(backup)?);
+            self.reuse_addresses(&mut vm, &metadata_of(backup)?.addresses);
         }
         let mut restore = restore_of(backup, new.operation, purpose);
         restore.live = live;
@@ -267,11 +284,11 @@ impl Transaction<'_> {
         Ok(vm.measured())
     }
 
-    /// Gives each NIC of `vm` its addresses from the backup if they are free. The spec stays as it is.
-    fn reuse_addresses(&self, vm: &mut Vm, metadata: &BackupMetadata) {
+    /// Gives each NIC of `vm` the `former` addresses of its slot if they are free. The spec stays as it is.
+    pub(crate) fn reuse_addresses(&self, vm: &mut Vm, former: &BTreeMap<u8, Vec<IpAddr>>) {
         let mut wanted = vm.clone();
         for (at, nic) in vm.spec.networks.iter().enumerate() {
-            let Some(old) = nic.slot.and_then(|slot| metadata.addresses.get(&slot)) else {
+            let Some(old) = nic.slot.and_then(|slot| former.get(&slot)) else {
                 continue;
             };
             wanted.spec.networks[at].addresses.clone_from(old);
@@ -282,7 +299,7 @@ impl Transaction<'_> {
         }
     }
 
-    fn insert_restored(
+    pub(crate) fn insert_restored(
         &mut self,
         vm: Vm,
         kind: OperationKind,

@@ -22,6 +22,7 @@ impl Transaction<'_> {
                 | VmCommand::RecordGuestAccess { .. },
             ) => false,
             Command::Vm(_)
+            | Command::Trash(_)
             | Command::Delete { id: ResourceId::InstanceGroup(_), .. }
             | Command::Federation(FederationCommand::Recovery(
                 RecoveryCommand::FailOver { .. }

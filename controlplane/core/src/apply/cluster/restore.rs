@@ -73,6 +73,8 @@ impl State {
         self.clock = *at;
         let mut tx = Transaction::new(&mut self, &Actor::System);
         tx.set_only_member(member);
+        // A user may have restored and protected one of them since.
+        tx.forget_trashed_backups(None);
         let first_member = tx.last_member;
         for id in tx.resources.images.ids() {
             let holders = Vec::from_iter(images.contains(&id).then_some(first_member));

@@ -56,8 +56,8 @@ impl Transaction<'_> {
             VmAction::Start
             | VmAction::Stop(_)
             | VmAction::Restart(_)
-            | VmAction::Delete { keep_disks: false } => return Ok(()),
-            VmAction::Delete { keep_disks: true } => Capability::Volumes,
+            | VmAction::Delete { keep_disks: false, .. } => return Ok(()),
+            VmAction::Delete { keep_disks: true, .. } => Capability::Volumes,
             VmAction::Pause | VmAction::Resume => Capability::Pause,
             VmAction::Reset => Capability::Reset,
             VmAction::TakeSnapshot(_) | VmAction::Revert(_) | VmAction::DeleteSnapshot(_) => {

@@ -5,8 +5,8 @@
 //! leftover in that host's desired state until the host confirms its removal. If the host comes
 //! back, it thus learns not to start the old copy or reuse its disks.
 //!
-//! The disks of a leftover hold writes that exist nowhere else, so the host turns them into
-//! volumes. If the VM restarts from a disk replica, that happens only after the restart has
+//! The disks of a leftover hold writes that exist nowhere else, so the host keeps them in the
+//! trash. If the VM restarts from a disk replica, that happens only after the restart has
 //! succeeded.
 
 use std::collections::BTreeSet;
@@ -137,6 +137,18 @@ impl Transaction<'_> {
         vm.status.detached.clear();
         vm.status.recovers_disks = false;
         vm.status.withdraw_recreation();
+        if self.vm(id).is_some_and(|stored| self.awaits_trashed_disks(stored)) {
+            let reason = "the host was lost during the restore".to_owned();
+            self.end_operation_on(OperationSubject::Vm(id), OperationStatus::Failed { reason });
+            if vm.status.target != TargetState::Absent {
+                vm.status.target = TargetState::Stopped;
+            }
+        }
+        if vm.trash_source().is_some() {
+            // The entry stays on the lost host, or in a shared pool for another attempt.
+            (vm.status.origin, vm.status.disks_created) =
+                (DiskOrigin::Image, self.has_shared_disks(&vm));
+        }
         vm.status.held_memory = ByteCount::ZERO;
         if vm.status.replicas.complete().is_some() {
             // Require the VM to start from its disk replica. If that replica later becomes
@@ -179,7 +191,7 @@ impl Transaction<'_> {
     /// Ends any migration of a VM whose host has failed. Tells the other host in the migration to
     /// delete its copy of the VM.
     ///
-    /// That host keeps the disks as standalone volumes, because they may be the only surviving
+    /// That host keeps the disks in the trash, because they may be the only surviving
     /// copy of the VM's data.
     fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
@@ -187,7 +199,8 @@ impl Transaction<'_> {
             return;
         };
         let leftover = DesiredVm {
-            retention: leftover_retention(vm),
+            // Only one host can fill the entry of a deletion.
+            retention: vm.status.trash.map_or(leftover_retention(vm), |_| DiskRetention::All),
             migration_role: MigrationRole::Resident,
             action: None,
             ..vm.desired_on(other)
@@ -221,7 +234,7 @@ impl Transaction<'_> {
         });
     }
 
-    /// Tells a VM's former hosts to turn their copies of the VM into volumes.
+    /// Tells a VM's former hosts to move their copies of the VM to the trash.
     ///
     /// After a failover, the former host keeps its copy in case the VM cannot start from its disk
     /// replica. Call this when that fallback is no longer needed, for example once the VM has
@@ -253,7 +266,7 @@ impl Transaction<'_> {
             let kept = host.leftover(report.id).filter(|it| it.retention == DiskRetention::All);
             if let Some(DesiredVm { name, .. }) = kept {
                 let message = format!(
-                    "{host} removed its old copy of VM {name} and kept any disks as volumes"
+                    "{host} removed its old copy of VM {name} and kept any disks; see `novacron trash list`"
                 );
                 self.emit(EventKind::VmDisksKept, ResourceId::Vm(report.id), message);
             }

@@ -155,7 +155,7 @@ impl Transaction<'_> {
         }
         if let Some(receiver) = receiver {
             message = format!(
-                "{message}; the possibly incomplete disks on host {receiver} are kept as volumes"
+                "{message}; the possibly incomplete disks on host {receiver} are kept in the trash"
             );
         }
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);

@@ -88,7 +88,7 @@ impl Transaction<'_> {
         Ok(Outcome::Host(host))
     }
 
-    /// Tells `host` to turn its copy of a VM into volumes, if the VM belongs to another
+    /// Tells `host` to move its copy of a VM to the trash, if the VM belongs to another
     /// host. A copy that `host` was already removing keeps its retention setting.
     fn release_stale_copy(&mut self, host: HostId, mut held: DesiredVm) {
         let is_elsewhere = self.vm(held.id).is_some_and(|vm| vm.hosts().all(|it| it != host));
@@ -99,7 +99,7 @@ impl Transaction<'_> {
             held.retention = DiskRetention::All;
             let (host, vm) = (self.host_name(Some(host)), &held.name);
             self.record_difference(&format!(
-                "host {host} has an older copy of VM {vm}, whose disks will be kept as volumes"
+                "host {host} has an older copy of VM {vm}, which will be kept in the trash"
             ));
         }
         self.touch_host(host);
@@ -302,6 +302,7 @@ impl Transaction<'_> {
             is_stale_copy: held.target == TargetState::Absent
                 && held.retention != DiskRetention::Volumes,
             keeps_disks: held.retention == DiskRetention::All,
+            trash: held.trash,
             ..StoredVmStatus::default()
         };
         if let Some(old) = &before {

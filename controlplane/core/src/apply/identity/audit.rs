@@ -5,7 +5,7 @@ use novacron_protocol::identity::audit::{AuditResult, ChainLink, RequestOrigin};
 use crate::audit::{AuditEntry, BLOCK_RECORDS};
 use crate::command::{
     AuditCommand, BackupCommand, Command, Envelope, FederationCommand, HostCommand,
-    OperationCommand, ScheduleCommand, VmCommand,
+    OperationCommand, ScheduleCommand, TrashCommand, VmCommand,
 };
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::vm::cluster_move::MoveCommand;
@@ -130,6 +130,12 @@ fn acts_in_project(command: &Command) -> bool {
         command,
         Command::Vm(_)
             | Command::Backup(_)
+            | Command::Trash(
+                TrashCommand::RestoreVm { .. }
+                    | TrashCommand::RestoreInPlace { .. }
+                    | TrashCommand::RestoreBackup { .. }
+                    | TrashCommand::Purge { .. }
+            )
             | Command::Federation(crate::command::FederationCommand::Reservation(_))
             | Command::Federation(crate::command::FederationCommand::Recovery(_))
             | Command::Image(_)

@@ -30,6 +30,7 @@ impl Lifecycle for ProjectSpec {
             return Err(conflict!("cannot delete the default project"));
         }
         tx.check_project_empty(project)?;
+        tx.empty_trash_of(&project.meta.name)?;
         // A later project with the same name must inherit neither access rights nor history.
         let name = &project.meta.name;
         tx.remove_bindings_in(name);

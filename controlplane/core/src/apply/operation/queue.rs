@@ -41,7 +41,7 @@ impl Transaction<'_> {
         let after = BTreeSet::from_iter(queuing.flat_map(|it| self.operations_of(vm, it)));
         let deadlines = after.iter().filter_map(|id| Some(self.operation(*id)?.spec.deadline));
         let deadline = deadlines.max().unwrap_or(self.clock) + kind.timeout();
-        if work == QueuedWork::Action(VmAction::Delete { keep_disks: true }) {
+        if work == QueuedWork::Action(VmAction::Delete { keep_disks: true, purge: false }) {
             // An earlier deletion would leave no disks to keep.
             for earlier in self.queued_deletions(vm) {
                 self.modify::<OperationSpec, _>(earlier, |_, status| {

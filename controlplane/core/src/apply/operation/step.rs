@@ -63,6 +63,10 @@ impl State {
                 self.resources.vms.require(vm)?.check_deletable()?;
                 return Ok(CancelEffect { text: "This deletes the new VM.", deletes_vm: true });
             }
+            (Kind::DeleteVm, OperationSubject::Vm(vm)) => {
+                self.check_undoable(self.resources.vms.require(vm)?)?;
+                "The VM stays. If its host has already deleted it, it comes back from the trash."
+            }
             (Kind::MigrateVm, OperationSubject::Vm(vm)) => {
                 if !self.vm(vm).is_some_and(|vm| vm.is_transferring() || vm.can_cancel_move()) {
                     return Err(conflict!(

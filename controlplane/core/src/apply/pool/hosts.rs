@@ -13,6 +13,7 @@ use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostKey, HostPool};
 use crate::resources::pool::StoragePool;
+use crate::resources::trash::TrashPlace;
 
 /// Number of hosts that are considered as a pool's manager, or asked to initialise it.
 const CANDIDATES_MAX: usize = 16;
@@ -72,6 +73,10 @@ impl Transaction<'_> {
             let mut volumes = inventory.volumes.iter().filter(|_| !is_shared);
             host.status.allocated.pools.contains_key(name)
                 || volumes.any(|volume| volume.pool.as_ref() == Some(name))
+                || self
+                    .trash
+                    .places
+                    .contains_key(&TrashPlace::Local(host.meta.id, Some(name.clone())))
                 || (known.is_some() && !host.status.leftovers.is_empty())
         };
         if !is_selected && !has_disks() {
@@ -178,6 +183,7 @@ impl Transaction<'_> {
     fn observe_pools_again(&mut self, id: HostId) {
         if let Some(inventory) = self.host(id).and_then(|host| host.status.inventory.clone()) {
             self.observe_pools(id, &inventory, &inventory.volumes);
+            self.observe_trash(id, &inventory.trash);
         }
     }
 

@@ -175,7 +175,8 @@ impl Transaction<'_> {
             && vm.spec.disks.iter().all(|disk| from_template(&disk.name))
             && vm.volumes().next().is_none()
             && self.host_of(vm).is_none_or(|host| host.is_connected() && !host.status.needs_resync);
-        let action = VmAction::Delete { keep_disks: vm.has_disks() && !may_delete };
+        let action =
+            VmAction::Delete { keep_disks: vm.has_disks() && !may_delete, purge: !vm.has_disks() };
         let operation = self.instance_operation(id);
         self.set_target(id, &action, operation, None).map(drop)
     }

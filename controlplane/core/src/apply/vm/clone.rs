@@ -4,6 +4,7 @@
 //! cloning fails, the new VM is deleted.
 
 use novacron_protocol::scheduling::cloud::Capability;
+use novacron_protocol::storage::trash::TrashUse;
 use novacron_protocol::vm::{DiskOrigin, TargetState, VmState};
 use novacron_protocol::{LogIndex, VmId};
 
@@ -64,7 +65,7 @@ impl Transaction<'_> {
     }
 
     /// Handles the reported `state` of a VM whose disks are being cloned from another VM,
-    /// recovered from a disk replica, or created in place of missing ones.
+    /// recovered from a disk replica or the trash, or created in place of missing ones.
     ///
     /// That work is complete once the VM reaches its desired power state. If cloning fails, the new
     /// VM is deleted.
@@ -72,17 +73,29 @@ impl Transaction<'_> {
         let is_open = |vm: &&Vm| {
             matches!(
                 vm.status.origin,
-                DiskOrigin::Vm(_) | DiskOrigin::Replica | DiskOrigin::Recreated
+                DiskOrigin::Vm(_)
+                    | DiskOrigin::Replica
+                    | DiskOrigin::Recreated
+                    | DiskOrigin::Trash(..)
             ) && vm.status.target != TargetState::Absent
         };
         let Some(vm) = self.vm(id).filter(is_open) else { return };
-        // The order to create empty disks must not outlive its operation.
-        let is_withdrawn = state == VmState::Failed && vm.status.origin == DiskOrigin::Recreated;
-        if state == VmState::Failed && vm.source().is_some() {
+        // An order to create or exchange disks must not outlive its operation.
+        let is_withdrawn = state == VmState::Failed && vm.status.origin != DiskOrigin::Replica;
+        let is_copy =
+            matches!(vm.status.origin, DiskOrigin::Vm(_) | DiskOrigin::Trash(_, TrashUse::Copy));
+        if state == VmState::Failed && is_copy {
             self.abandon_clone(id);
         } else if vm.status.target.is_met_by(state) || is_withdrawn {
             let was_replica = vm.status.origin == DiskOrigin::Replica;
-            self.update_vm(id, |status| status.origin = DiskOrigin::Image);
+            self.update_vm(id, |status| {
+                // Nobody has asked for a start from the disks that were to be replaced.
+                if is_withdrawn && matches!(status.origin, DiskOrigin::Trash(_, TrashUse::Replace))
+                {
+                    status.target = TargetState::Stopped;
+                }
+                status.origin = DiskOrigin::Image;
+            });
             self.touch(id);
             if was_replica {
                 self.release_leftovers(id);

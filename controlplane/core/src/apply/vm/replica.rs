@@ -72,7 +72,7 @@ impl Transaction<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Tells `host` to turn its disk replica of a VM into volumes instead of deleting it.
+    /// Tells `host` to keep its disk replica of a VM in the trash until a user purges it.
     pub(crate) fn retain_replica(&mut self, host: HostId, id: VmId) {
         let project = match self.vm(id) {
             Some(vm) => unless_default(&vm.meta.project),
@@ -85,7 +85,7 @@ impl Transaction<'_> {
         self.touch_host(host);
     }
 
-    /// Keeps a VM's disk replica as volumes if it may be the only copy of the VM's data, because
+    /// Keeps a VM's disk replica if it may be the only copy of the VM's data, because
     /// the VM has failed or its host is unreachable. Call this before dropping the VM's replicas.
     pub(crate) fn retain_last_replica(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };

@@ -120,6 +120,13 @@ impl Transaction<'_> {
             !vm.is_transferring() && status.disk_move.is_none() && status.cluster_move.is_none()
         };
         let Some(vm) = self.vm(report.id).filter(is_at_rest) else { return };
+        // An agent defines the domain after it has taken the disks from the trash.
+        if vm.trash_source().is_some()
+            && report.state == VmState::Stopped
+            && report.defined < report.revision
+        {
+            return;
+        }
         let (target, result) = (vm.status.target, operation_result(vm, report));
         // The agent retries a failed deletion, and terminates the instance once the cloud allows it.
         let is_terminating = target == TargetState::Absent && self.is_on_cloud_host(vm);

@@ -1,6 +1,6 @@
-//! The spec of a VM that is created from a backup.
+//! The spec of a VM that is created from a backup or from the trash.
 
-use novacron_protocol::backup::catalog::{BackupMetadata, ROOT_DISK};
+use novacron_protocol::backup::catalog::{BackupDisk, BackupMetadata, ROOT_DISK};
 use novacron_protocol::scheduling::dedicated::DedicatedResources;
 use novacron_protocol::scheduling::rules::PlacementRules;
 use novacron_protocol::storage::image::{FileRole, ImageBoot};
@@ -9,33 +9,47 @@ use novacron_protocol::{ImageId, Labels, Name};
 
 /// Error returned for a VM that boots a kernel from an image that the project lacks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("its VM boots the kernel of image {0}, which backups do not include; import that image")]
+#[error("its VM boots the kernel of image {0}, which is missing; import that image")]
 pub struct MissingKernel(pub ImageId);
 
-/// Adapts the spec in a backup to the images and storage pools that exist now. Returns the spec and
+/// A VM as it was when its `disks` were saved.
+#[derive(Debug, Clone, Copy)]
+pub struct SavedVm<'a> {
+    pub spec: &'a VmSpec,
+    pub boot: Option<&'a ImageBoot>,
+    pub disks: &'a [BackupDisk],
+}
+
+impl<'a> From<&'a BackupMetadata> for SavedVm<'a> {
+    fn from(backup: &'a BackupMetadata) -> Self {
+        Self { spec: &backup.spec, boot: backup.boot.as_ref(), disks: &backup.disks }
+    }
+}
+
+/// Adapts a saved spec to the images and storage pools that exist now. Returns the spec and
 /// a warning for each change.
 ///
 /// # Errors
 /// If the VM cannot boot without its image.
 pub fn adapted_spec(
-    metadata: &BackupMetadata,
+    original: SavedVm<'_>,
     has_image: impl Fn(ImageId) -> bool,
     has_pool: impl Fn(&Name) -> bool,
 ) -> Result<(VmSpec, Vec<String>), MissingKernel> {
-    let (mut spec, mut warnings) = (metadata.spec.clone(), Vec::new());
+    let (mut spec, mut warnings) = (original.spec.clone(), Vec::new());
     spec.delete_protection = false;
-    let saved = |name: &str| metadata.disks.iter().find(|disk| disk.name.as_str() == name);
+    let saved = |name: &str| original.disks.iter().find(|disk| disk.name.as_str() == name);
     for disk in &mut spec.disks {
         disk.volume = None;
         disk.size = saved(disk.name.as_str()).map_or(disk.size, |it| it.size.max(disk.size));
     }
-    let image_disk = metadata.boot.as_ref().and_then(ImageBoot::disk);
+    let image_disk = original.boot.and_then(ImageBoot::disk);
     let root = image_disk.and(saved(ROOT_DISK));
     if root.map(|it| it.size) > image_disk.map(|it| it.virtual_size) {
         spec.disk = spec.disk.max(root.map(|it| it.size));
     }
     if let Some(image) = spec.image.take_if(|image| !has_image(*image)) {
-        if metadata.boot.as_ref().is_some_and(|boot| boot.file(FileRole::Kernel).is_some()) {
+        if original.boot.is_some_and(|boot| boot.file(FileRole::Kernel).is_some()) {
             return Err(MissingKernel(image));
         }
         // A VM without an image boots from its first data disk.

@@ -175,7 +175,7 @@ mod tests {
             ("snapshot", VmAction::TakeSnapshot(name())),
             ("revert", VmAction::Revert(name())),
             ("delete-snapshot", VmAction::DeleteSnapshot(name())),
-            ("delete", VmAction::Delete { keep_disks: false }),
+            ("delete", VmAction::Delete { keep_disks: false, purge: false }),
         ];
         let mut table = String::new();
         let mut line = |verb: &str, status: VmStatus, rejection: Option<String>| {

@@ -145,7 +145,7 @@ impl Vm {
         // of the VM, it must delete the disks too, because the owner has the up-to-date disks.
         let (revision, retention) = (migration.revision, DiskRetention::DetachedOnly);
         let dedicated = self.assignment_on(host).cloned().map(Box::new);
-        let other = DesiredVm { revision, retention, dedicated, ..desired };
+        let other = DesiredVm { revision, retention, dedicated, trash: None, ..desired };
         let own = own.unwrap_or(host);
         match migration.phase {
             Phase::Transferring | Phase::Cancelling => DesiredVm {

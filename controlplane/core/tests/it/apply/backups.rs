@@ -170,7 +170,8 @@ fn backup_follows_its_vm_to_another_host() {
 #[test]
 fn running_and_protected_backups_cannot_be_deleted() {
     let (mut lab, backup) = (cluster(), object(1));
-    let delete = || BackupCommand::Delete { backup, operation: operation(2), expected: None };
+    let delete =
+        || BackupCommand::Delete { backup, operation: operation(2), expected: None, purge: true };
     let protect = |protected| BackupCommand::SetProtected { backup, protected };
     start(&mut lab, 1).unwrap();
     assert!(lab.apply(delete()).unwrap_err().message.contains("running"));

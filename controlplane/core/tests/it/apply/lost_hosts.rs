@@ -127,7 +127,7 @@ fn vm_fails_over_after_losing_both_destination_and_source() {
 fn deleted_vm_is_purged_when_its_destination_is_lost() {
     let mut lab = moving();
     set(&mut lab, host(2), Connectivity::Disconnected);
-    lab.act(1, VmAction::Delete { keep_disks: false }, 51).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 51).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     assert!(lab.state.vm(vm(1)).is_some(), "the destination may still have a copy");
     lab.now += 60;

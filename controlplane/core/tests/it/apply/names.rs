@@ -27,7 +27,7 @@ fn renamed_vm_frees_its_name_and_keeps_its_domain_name() {
 
     assert_eq!(code(rename(&mut lab, 1, "web")), RejectionCode::NameTaken);
     rename(&mut lab, 2, "web").expect("renaming is idempotent");
-    lab.act(2, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     rename(&mut lab, 2, "late").expect_err("the VM is being deleted");
 }
 

@@ -116,7 +116,7 @@ fn assignment_respects_exclusions_and_reservations_and_reuses_freed_addresses() 
     }
     create(&mut lab, 9, nic(&["fd01::99"])).unwrap();
     assert_eq!(addresses(&lab, 9), "10.1.0.5 fd01::99");
-    lab.act(1, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     create(&mut lab, 3, nic(&[])).unwrap();
     assert_eq!(addresses(&lab, 3), "10.1.0.2 fd01::9a");
 }
@@ -173,7 +173,7 @@ fn only_hosts_with_vms_on_an_overlay_learn_its_ports_and_peers() {
         VmCommand::Migrate { vm: vm(1), to, auto_converge: true, operation, expected: None };
     assert_eq!(resent(&mut lab, |lab| _ = lab.apply(migrate)), [1, 2, 3]);
     assert_eq!(sizes(&lab), [(2, 1), (2, 0), (2, 1)]);
-    lab.act(2, VmAction::Delete { keep_disks: false }, 901).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false, purge: false }, 901).unwrap();
     assert_eq!(resent(&mut lab, |lab| _ = lab.report(2, VmState::Absent, "")), [1, 2, 3]);
 }
 
@@ -195,7 +195,7 @@ fn default_network_is_created_once_and_leaves_older_nics_alone() {
     assert_eq!([addresses(&lab, 1), addresses(&lab, 2)], ["", "10.213.0.2"]);
     let delete = Command::delete::<NetworkSpec>(desired(&lab, 1).id, None);
     assert!(field(lab.apply(delete.clone())).1.ends_with(" of project default uses it"));
-    lab.act(2, VmAction::Delete { keep_disks: false }, 901).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false, purge: false }, 901).unwrap();
     lab.apply(delete).unwrap();
     lab.add_host(2, 8, 8);
     report(&mut lab, 2, &NetworkHealth::Ready);
@@ -299,7 +299,7 @@ fn security_groups_follow_labels_and_reach_only_the_affected_hosts() {
     assert!(hosts.contains(&1) && !hosts.contains(&3), "{hosts:?}");
     assert_eq!(firewall(&lab).groups[0].peers[0], ports(&lab, 2)[0].addresses);
     assert!(!resent(&mut lab, |lab| relabel(lab, 3, "tier=cache")).contains(&1));
-    lab.act(2, VmAction::Delete { keep_disks: false }, 9).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false, purge: false }, 9).unwrap();
     assert_eq!(resent(&mut lab, |lab| _ = lab.report(2, VmState::Absent, "").unwrap()), [1, 2]);
     assert!(firewall(&lab).groups[0].peers[0].is_empty(), "a freed address loses its access");
 

@@ -164,7 +164,7 @@ fn volume_outlives_the_hosts_that_listed_it_and_attaches_anywhere() {
     place(&mut lab, 3, DataDisk { volume: Some(id), ..disk(80) }).unwrap();
     assert_eq!(lab.state.pool_allocated(pool(&lab)), size);
 
-    lab.act(3, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    lab.act(3, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     lab.report(3, VmState::Absent, "").unwrap();
     assert!(pool(&lab).status.removals[&vm(3)].request.deleted_disks.is_empty());
 }
@@ -175,7 +175,7 @@ fn another_host_removes_the_disks_of_a_vm_whose_host_is_lost() {
     place(&mut lab, 1, disk(1)).unwrap();
     assert_refused(delete_pool(&mut lab), "VM vm-1");
     disconnect(&mut lab, 1);
-    lab.act(1, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     assert!(pool(&lab).status.removals.is_empty(), "the guest may still be running");
     lab.now += 60;
     lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
@@ -199,7 +199,7 @@ fn deselected_host_keeps_the_pool_until_its_last_vm_is_gone() {
     let counts =
         |lab: &Fixture| [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap().pools.len());
     assert_eq!(counts(&lab), [0, 1]);
-    lab.act(2, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     lab.report(2, VmState::Absent, "").unwrap();
     assert_eq!(counts(&lab), [0, 0]);
 }

@@ -73,7 +73,7 @@ fn pool_admits_only_its_projects_and_kept_disks_stay_in_the_quota() {
         assert_eq!(in_shop(&mut lab, VmCommand::Create(new.clone())).is_ok(), is_admitted);
     }
     lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap();
-    lab.act(2, VmAction::Delete { keep_disks: true }, 900).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: true, purge: false }, 900).unwrap();
     lab.report(2, VmState::Absent, "").unwrap();
     let usage = lab.state.quota_usage(lab.state.project("shop").unwrap());
     assert_eq!((usage.vms, usage.disk), (1, ByteCount::gib(2)));

@@ -10,7 +10,7 @@ use super::backups::{cluster, jobs, report, start};
 use super::restores::{backed_up, in_place};
 use crate::fixture::{Fixture, field, host, name, new_vm, operation};
 
-const DELETE: VmAction = VmAction::Delete { keep_disks: false };
+const DELETE: VmAction = VmAction::Delete { keep_disks: false, purge: false };
 
 fn desired(lab: &Fixture) -> DesiredVm {
     lab.state.desired_set(host(1)).unwrap().vms.remove(0)
@@ -112,7 +112,7 @@ fn queued_deletion_keeps_the_disks_if_a_later_one_asks_for_that() {
     let mut lab = cluster();
     start(&mut lab, 3).unwrap();
     lab.act(1, DELETE, 2).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: true }, 1).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, 1).unwrap();
     let job = jobs(&lab, 1).remove(0);
     report(&mut lab, 1, &job, true).unwrap();
     assert_eq!(desired(&lab).retention, DiskRetention::All);

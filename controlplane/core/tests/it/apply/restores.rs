@@ -91,8 +91,12 @@ fn only_the_host_decides_how_a_restore_in_place_ends() {
 fn live_restore_holds_its_backup_and_key_after_the_operation() {
     let mut lab = backed_up(cluster());
     let keys = |lab: &Fixture| lab.state.desired_set(host(2)).unwrap().repositories.len();
-    let delete =
-        || BackupCommand::Delete { backup: object(1), operation: operation(3), expected: None };
+    let delete = || BackupCommand::Delete {
+        backup: object(1),
+        operation: operation(3),
+        expected: None,
+        purge: true,
+    };
     lab.apply(as_new(true)).unwrap();
     lab.report(2, VmState::Running, "").unwrap();
     assert_eq!((result(&lab).as_str(), keys(&lab)), ("done", 1));

@@ -59,7 +59,7 @@ fn host_gets_a_schedule_while_it_has_a_matching_vm() {
     let after = set(&lab, 1);
     assert!(after.generation > before.generation && after.schedules[0].requested_at.is_some());
 
-    lab.act(1, VmAction::Delete { keep_disks: false }, 202).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 202).unwrap();
     assert!(set(&lab, 1).schedules.is_empty());
 }
 

@@ -169,7 +169,7 @@ fn source_keeps_its_disks_until_the_vm_has_arrived_and_even_if_it_is_then_delete
     assert_eq!(east.ask(&mut west), MoveResponse::Pending);
     assert_eq!((east.phase(), west.phase()), (Some(Phase::HandedOver), Some(Phase::Received)));
     west.lab.report(1, VmState::Running, "").unwrap();
-    west.lab.act(1, VmAction::Delete { keep_disks: false }, 902).unwrap();
+    west.lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 902).unwrap();
     west.lab.report(1, VmState::Absent, "").unwrap();
     assert_eq!(east.desired().target, TargetState::Running);
     assert_eq!(east.ask(&mut west), MoveResponse::Arrived);
@@ -365,7 +365,7 @@ fn late_offer_does_not_recreate_a_deleted_vm_even_after_peering_again() {
             .apply(PeerCommand::Remove { peer: west.peer, force: false, expected: None })
             .unwrap();
         assert_eq!(add_peer(&mut west.lab, "east", &["default"]), west.peer);
-        west.lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
+        west.lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 901).unwrap();
     });
 }
 
@@ -390,7 +390,7 @@ fn late_offer_does_not_recreate_a_vm_that_was_deleted_after_a_failed_arrival() {
         east.ask(west);
         west.lab.report(1, VmState::Failed, "no domain").unwrap();
         west.resolve(MigrationOwner::Here).unwrap();
-        west.lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
+        west.lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 901).unwrap();
     });
 }
 
@@ -473,7 +473,7 @@ fn vm_taken_back_after_its_arrival_is_in_doubt_until_either_copy_is_deleted() {
         assert_eq!(targets, [TargetState::Stopped, TargetState::Running]);
 
         let lab = if is_deleted_in_source { &mut east.lab } else { &mut west.lab };
-        lab.act(1, VmAction::Delete { keep_disks: false }, 901).unwrap();
+        lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 901).unwrap();
         lab.report(1, VmState::Absent, "").unwrap();
         east.ask(&mut west);
         assert_eq!([&east, &west].map(|side| side.lab.state.finished_moves().count()), [0, 0]);

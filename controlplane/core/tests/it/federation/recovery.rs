@@ -477,7 +477,10 @@ fn vm_without_a_replica_stays_with_its_owner() {
 fn replica_survives_the_loss_of_its_vm_and_of_the_owners_plan() {
     let mut clusters = Clusters::ready();
     let east = &mut clusters.0[EAST];
-    assert_rejected(east.lab.act(1, VmAction::Delete { keep_disks: false }, 900), "remove it from");
+    assert_rejected(
+        east.lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 900),
+        "remove it from",
+    );
     assert_rejected(
         east.lab.edit(1, VmSpec { replicate: None, ..spec() }, 901),
         "needs `replicate`",
@@ -587,7 +590,7 @@ fn test_failover_clones_the_replicas_without_nics_or_not_at_all() {
     west.lab.run_vm(9, "test-web", 1);
     assert_rejected(west.apply(test.clone()), "cannot test VM web");
     assert_eq!(west.targets().len(), 1);
-    west.lab.act(9, VmAction::Delete { keep_disks: false }, 900).unwrap();
+    west.lab.act(9, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
     west.run_vms();
     west.apply(test).unwrap();
     let copy = west.state().vm(vm(11)).unwrap();

@@ -1,5 +1,6 @@
 //! A sample of each command.
 
+use novacron_controlplane_core::command::TrashCommand;
 use novacron_protocol::storage::missing::DiskSource;
 
 use super::*;
@@ -187,6 +188,7 @@ samples!(commands: Command {
     "move-disks": Command::Vm(VmCommand::MoveDisks { .. }) => Command::Vm(VmCommand::MoveDisks { vm: vm(1), request: MoveDisks { pool: None, disk: None }, operation: operation(1), expected: None }),
     "recover-vm": Command::Vm(VmCommand::Recover { .. }) =>
         VmCommand::Recover { vm: vm(1), from: DiskSource::Backup, operation: Some(operation(2)), expected: None }.into(),
+    "trash": Command::Trash(_) => TrashCommand::RestoreInPlace { entry: novacron_protocol::ObjectId::from_uuid(id(1)), start: StartPolicy::Start, operation: operation(2) }.into(),
     "rename-host": Command::Host(HostCommand::Rename { .. }) => HostCommand::Rename { host: host(1), name: name("h9") }.into(),
     "replace-host": Command::Host(HostCommand::Replace { .. }) => HostCommand::Replace { host: host(1) }.into(),
     "repin": Command::Vm(VmCommand::Repin { .. }) => Command::Vm(VmCommand::Repin { vm: vm(1), expected: None }),

@@ -233,7 +233,7 @@ fn actions() -> [VmAction; 11] {
         VmAction::TakeSnapshot(name("one")),
         VmAction::Revert(name("one")),
         VmAction::DeleteSnapshot(name("one")),
-        VmAction::Delete { keep_disks: false },
+        VmAction::Delete { keep_disks: false, purge: false },
     ]
 }
 

@@ -144,7 +144,7 @@ fn reservations_follow_the_policy_deletions_and_cordons() {
     run(&mut lab, 2, plain(6), 2).unwrap();
     lab.apply(Command::update(policy(true), None)).unwrap();
     assert_eq!(counts(&lab), (0, 1));
-    lab.act(2, VmAction::Delete { keep_disks: false }, 901).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false, purge: false }, 901).unwrap();
     lab.report(2, VmState::Absent, "").unwrap();
     assert_eq!(counts(&lab), (1, 0));
     lab.add_host(3, 16, 8);

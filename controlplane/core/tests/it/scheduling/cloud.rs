@@ -179,7 +179,7 @@ fn deletion_stays_pending_while_the_cloud_refuses_it() {
     let mut lab = lab();
     create(&mut lab, 1, Explicit, |_| {}).unwrap();
     place(&mut lab, 1).unwrap();
-    lab.act(1, VmAction::Delete { keep_disks: false }, 3).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 3).unwrap();
     lab.report(1, VmState::Failed, "AuthFailure").unwrap();
     assert!(lab.state.open_operation_of(vm(1)).is_some());
     lab.report(1, VmState::Absent, "").unwrap();
@@ -230,7 +230,7 @@ fn unsupported_verbs_and_edits_are_refused_by_name() {
         (VmAction::Pause, "pause"),
         (VmAction::Reset, "reset"),
         (VmAction::TakeSnapshot(name("s")), "snapshots"),
-        (VmAction::Delete { keep_disks: true }, "volumes"),
+        (VmAction::Delete { keep_disks: true, purge: false }, "volumes"),
     ] {
         let expected = format!("VM vm1: cloud host h3 (ec2) does not support {capability}");
         assert_eq!(field(lab.act(1, action, 1)).1, expected);

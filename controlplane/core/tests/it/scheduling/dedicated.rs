@@ -153,7 +153,7 @@ proptest! {
                 (None, _) => run(&mut lab, n, on, cpus, pinned(gpu_count)),
                 (_, 0) => migrate(&mut lab, n),
                 (_, 1) => lab
-                    .act(n, VmAction::Delete { keep_disks: false }, op)
+                    .act(n, VmAction::Delete { keep_disks: false, purge: false }, op)
                     .and_then(|_| lab.report(n, VmState::Absent, "")),
                 (Some(known), _) => {
                     let (cpus, dedicated) = (VcpuCount(cpus), pinned(gpu_count));

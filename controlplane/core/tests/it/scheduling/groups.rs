@@ -240,7 +240,7 @@ fn instance_on_a_disconnected_host_is_supplemented_but_keeps_its_data() {
 fn deleted_instance_is_replaced_but_a_stopped_one_is_not() {
     let mut world = World::new(2, |spec| spec.health.command.clear());
     world.act("web-1", VmAction::Stop(StopMode::Force));
-    world.act("web-2", VmAction::Delete { keep_disks: false });
+    world.act("web-2", VmAction::Delete { keep_disks: false, purge: false });
     world.run(900);
     assert_eq!(world.numbers(), [1, 3]);
 }

@@ -182,7 +182,7 @@ fn refused_vm_is_placed_as_soon_as_a_change_lets_it_fit() {
         |lab, _| _ = lab.add_host(2, 4, 4),
         |lab, pending| _ = lab.edit(pending, sized(1, 1, "pack"), 900).unwrap(),
         |lab, _| {
-            lab.act(1, VmAction::Delete { keep_disks: false }, 900).unwrap();
+            lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 900).unwrap();
             lab.report(1, VmState::Absent, "").unwrap();
         },
     ];
@@ -284,7 +284,11 @@ impl RandomCluster {
             }
             (_, Some(deleted)) => {
                 self.placed.swap_remove(at);
-                if self.lab.act(deleted, VmAction::Delete { keep_disks: false }, op).is_ok() {
+                if self
+                    .lab
+                    .act(deleted, VmAction::Delete { keep_disks: false, purge: false }, op)
+                    .is_ok()
+                {
                     self.lab.report(deleted, VmState::Absent, "").unwrap();
                 }
             }

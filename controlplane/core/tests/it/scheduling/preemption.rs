@@ -95,7 +95,7 @@ fn victims_hand_over_once_all_are_off_and_restart_when_there_is_room() {
 
     leader.lab.act(2, VmAction::Stop(StopMode::Graceful), 1).unwrap();
     for n in [8, 9] {
-        leader.lab.act(n, VmAction::Delete { keep_disks: false }, n).unwrap();
+        leader.lab.act(n, VmAction::Delete { keep_disks: false, purge: false }, n).unwrap();
     }
     leader.lab.report(9, VmState::Absent, "").unwrap();
     assert_eq!(leader.report_stopped(2), [2], "a VM that its user stopped stays off");

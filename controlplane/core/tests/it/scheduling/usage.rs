@@ -46,7 +46,7 @@ fn usage_follows_resizes_and_prices_and_outlives_the_vm() {
     lab.apply(Command::update(group("2"), None)).unwrap();
     lab.state = State::from_snapshot(&lab.state.to_snapshot().unwrap()).unwrap();
     lab.now += HOUR;
-    lab.act(1, VmAction::Delete { keep_disks: false }, 902).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 902).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     lab.now += 100 * HOUR;
     assert_eq!(usage(&lab, 0..1), "4 vCPU h, 2 GiB h: 2.00");

@@ -108,14 +108,15 @@ async fn create(ctx: RequestContext, OptionalJson(body): OptionalJson<CreateBack
     accepted(&ctx, &ctx.change_target::<VmSpec>(command).await?)
 }
 
-/// Delete a backup.
+/// Delete a backup, and move it to the trash.
 ///
-/// Other backups are not affected. The space is freed when the repository is pruned.
+/// Other backups are not affected. The first prune after it has left the trash frees the space.
 #[utoipa::path(delete, path = "/api/v1/backups/{backup}",
+    params(("purge" = Option<bool>, Query, description = "Skip the trash; needs `delete trash`")),
     responses((status = 202, description = "The operation has started", body = BackupAccepted)))]
-async fn delete(ctx: RequestContext) -> ApiResult {
-    let (operation, expected) = (ctx.new_operation(), ctx.expected);
-    let command = |backup| BackupCommand::Delete { backup, operation, expected }.into();
+async fn delete(mut ctx: RequestContext) -> ApiResult {
+    let (operation, expected, purge) = (ctx.new_operation(), ctx.expected, ctx.purge_flag()?);
+    let command = |backup| BackupCommand::Delete { backup, operation, expected, purge }.into();
     accepted(&ctx, &ctx.change_target::<BackupSpec>(command).await?)
 }
 

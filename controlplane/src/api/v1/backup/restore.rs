@@ -52,9 +52,14 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
     let (backup, start, operation) = (source.meta.id, request.start, ctx.new_operation());
     check_bounds("/to", &request.to)?;
     match request.to {
-        RestoreDestination::InPlace { disks } => accepted(
-            &ctx.change(VmCommand::RestoreInPlace { backup, disks, start, operation }).await?,
-        ),
+        RestoreDestination::InPlace { disks } => {
+            let seen = state.vm(source.spec.origin.vm).and_then(|vm| vm.status.seen.as_ref());
+            let warning = "the VM's snapshots move to the trash together with the replaced disks";
+            let warnings =
+                Vec::from_iter(seen.filter(|it| it.has_snapshots).map(|_| warning.to_owned()));
+            let command = VmCommand::RestoreInPlace { backup, disks, start, operation };
+            accepted_with(&ctx.change(command).await?, warnings)
+        }
         RestoreDestination::NewVm { name, host, keep_identity, keep_labels, networks } => {
             let host = find::host_id(&state, host.as_ref().map(Name::as_str))?;
             let (mut spec, mut warnings) = state.restored_spec(source)?;
@@ -97,7 +102,7 @@ fn lost_addresses(backup: &Backup, vm: &Vm) -> Vec<String> {
 }
 
 /// Removes the settings that would conflict with the original VM. Returns a warning.
-fn drop_identity(spec: &mut VmSpec) -> Option<String> {
+pub(crate) fn drop_identity(spec: &mut VmSpec) -> Option<String> {
     *spec = spec.for_clone();
     cloud_init::has_fixed_address(&spec.cloud_init).then(|| {
         spec.cloud_init.network_config = None;
@@ -122,7 +127,7 @@ fn connect_to(spec: &mut VmSpec, networks: Vec<Name>) {
 ///
 /// # Errors
 /// If the copy would start on a network without a security group that protected the original.
-fn drop_labels(
+pub(crate) fn drop_labels(
     state: &State,
     project: &Name,
     spec: &mut VmSpec,
@@ -147,7 +152,7 @@ fn drop_labels(
         return Ok(Some(exposure));
     }
     Err(ApiError::new(ProblemCode::Conflict, exposure)
-        .hint("use --keep-labels or --no-network, or leave the copy stopped"))
+        .hint("leave the copy stopped, or restore a backup with --keep-labels or --no-network"))
 }
 
 /// Adds the original's user-data, on which the cloud-init instance id depends. Returns a warning if

@@ -25,6 +25,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::network::security::SecurityGroupSpec;
 use novacron_protocol::storage::pool::PoolHealth;
+use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::vm::VmStatus;
 use novacron_transport::SessionStats;
 use procfs_core::FromRead as _;
@@ -85,6 +86,7 @@ impl Collector for MemberCollector {
         audit_metrics(&mut out, &self.0)?;
         storage_metrics(&mut out, &self.0)?;
         pool_metrics(&mut out, &self.0)?;
+        trash_metrics(&mut out, &self.0)?;
         telemetry_metrics(&mut out, &self.0)?;
         export_metrics(&mut out, &self.0)?;
         process_metrics(&mut out)?;
@@ -422,6 +424,21 @@ fn storage_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "1 for each host (`peer`) in a `site`; join it with the `bulk` class of \
                 `dwcp_sent_bytes_total` for the image bytes sent to a site";
     out.family("novacron_host_site", help, sites)
+}
+
+fn trash_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let kinds = state.trash().entries().map(|entry| entry.kind);
+    let counts = count_by("kind", TrashKind::VARIANTS.iter().copied(), kinds);
+    out.family("novacron_trash_entries", "Entries in the trash, by `kind`", counts)?;
+    let sizes = TrashKind::VARIANTS.iter().map(|kind| {
+        let entries = state.trash().entries().filter(|entry| entry.kind == *kind);
+        (
+            [("kind", kind.to_string())],
+            ConstGauge::new(entries.fold(0.0, |sum, it| sum + it.size().0 as f64)),
+        )
+    });
+    out.family("novacron_trash_bytes", "Space that the trash takes, by `kind`", sizes)
 }
 
 fn pool_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

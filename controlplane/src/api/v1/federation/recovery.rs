@@ -179,7 +179,7 @@ async fn end_test(ctx: RequestContext) -> ApiResult {
 ///
 /// Without `force`, either cluster accepts the request, and the owner stops the VMs and sends their
 /// last changes first. With `force`, the standby cluster takes the VMs over alone. The previous
-/// owner keeps its disks as volumes.
+/// owner keeps its disks in the trash.
 #[utoipa::path(post, path = "/api/v1/recovery-plans/{recovery-plan}/failover",
     request_body = RecoveryFailover,
     responses((status = 200, description = "The plan", body = RecoveryPlanView)))]

@@ -18,6 +18,7 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{HostCommand, OperationCommand};
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::operation::OperationSubject;
+use novacron_controlplane_core::resources::trash::TrashEntry;
 use novacron_controlplane_core::store::default_project;
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::project::unless_default;
@@ -25,7 +26,7 @@ use novacron_protocol::limits::DISK_MAX;
 use novacron_protocol::storage::pool::PoolHealth;
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
-use novacron_protocol::{ByteCount, HostId, Labels, Name, VolumeId};
+use novacron_protocol::{ByteCount, HostId, Labels, Millis, Name, VolumeId};
 use tokio::time::timeout;
 
 use crate::api::crud::handlers::{ListQuery, check_unchanged};
@@ -219,11 +220,15 @@ async fn move_to_pool(ctx: RequestContext, Json(body): Json<MoveVolume>) -> ApiR
     respond(&change.state, volume, StatusCode::ACCEPTED)
 }
 
-/// Delete a detached volume and its data.
+/// Delete a detached volume, and move it to the trash.
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}",
-    params(("volume" = String, Path, description = "Id")),
+    params(
+        ("volume" = String, Path, description = "Id"),
+        ("purge" = Option<bool>, Query, description = "Skip the trash; needs `delete trash`"),
+    ),
     responses((status = 204, description = "The volume was deleted")))]
-async fn delete(ctx: RequestContext) -> ApiResult {
+async fn delete(mut ctx: RequestContext) -> ApiResult {
+    let purge = ctx.purge_flag()?;
     let state = ctx.read_latest().await?.state;
     let previous = ctx.previous_outcome(&state);
     let (host, known) = match by_id(&state, ctx.project(), &ctx.target) {
@@ -233,10 +238,35 @@ async fn delete(ctx: RequestContext) -> ApiResult {
         found => found?,
     };
     let description = format!("deletion of volume {} requested", known.name);
-    let request = VolumeRequest::Delete { id: known.id };
+    let request = match purge || state.trash().retention() == Millis::ZERO {
+        true => VolumeRequest::Delete { id: known.id },
+        false => VolumeRequest::Trash { id: known.id },
+    };
     let state =
         change_volume(&ctx, host.meta.id, description, request, |found| found.is_none()).await?;
     Ok(ApiResponse::empty().after(&state))
+}
+
+/// Brings the volume of `entry` back from the trash.
+pub(super) async fn restore(
+    ctx: &RequestContext,
+    state: &State,
+    entry: &TrashEntry,
+) -> Result<Arc<State>, ApiError> {
+    let host = entry.parts.keys().find_map(|place| state.trash_host(place));
+    let (host, (pool, disk)) = host.zip(entry.disks().next()).ok_or_else(|| {
+        ApiError::new(ProblemCode::Infeasible, format!("no host can reach {entry}"))
+    })?;
+    check_capacity(ctx, host, pool, disk.size)?;
+    let request = VolumeRequest::Restore(Volume {
+        id: VolumeId::from_uuid(entry.id.as_uuid()),
+        name: entry.name.clone(),
+        size: disk.size,
+        pool: pool.cloned(),
+        project: unless_default(&entry.project),
+    });
+    let description = format!("restore of {entry} from the trash requested");
+    change_volume(ctx, host.meta.id, description, request, |found| found.is_some()).await
 }
 
 /// Finds the host that manages a volume in `pool`. That is `host`, unless the pool is shared.
@@ -316,10 +346,12 @@ async fn change_volume(
     is_applied: impl Fn(Option<&Volume>) -> bool,
 ) -> Result<Arc<State>, ApiError> {
     let (id, deleted, size) = match &request {
-        VolumeRequest::Create(volume) => (volume.id, None, Some(volume.size)),
+        VolumeRequest::Create(volume) | VolumeRequest::Restore(volume) => {
+            (volume.id, None, Some(volume.size))
+        }
         VolumeRequest::Grow { id, size } => (*id, None, Some(*size)),
         VolumeRequest::Move { id, .. } => (*id, None, None),
-        VolumeRequest::Delete { id } => (*id, Some(*id), None),
+        VolumeRequest::Delete { id } | VolumeRequest::Trash { id } => (*id, Some(*id), None),
     };
     // Record the volume change in the cluster state before asking the host to make it. If the
     // change is a deletion, this stops VMs from attaching the volume in the meantime.

@@ -51,16 +51,21 @@ pub(crate) fn accepted_with(change: &AppliedChange, warnings: Vec<String>) -> Ap
     })
 }
 
-/// Delete a VM, its disks and its libvirt domain.
+/// Delete a VM, and move it to the trash.
 ///
+/// The trash entry has the id of the operation.
 /// With `keep_disks=true` the disks remain on the host as volumes. Disks that were attached from
 /// volumes are always kept. A VM with `delete_protection` cannot be deleted.
 #[utoipa::path(delete, path = "/api/v1/vms/{vm}",
-    params(("keep_disks" = Option<bool>, Query, description = "Keep the VM's disks as volumes")),
+    params(
+        ("keep_disks" = Option<bool>, Query, description = "Keep the VM's disks as volumes"),
+        ("purge" = Option<bool>, Query, description = "Skip the trash; needs `delete trash`"),
+    ),
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]
 pub(crate) async fn delete(mut ctx: RequestContext) -> ApiResult {
     let keep_disks = ctx.params.flag("keep_disks")?;
-    act(&ctx, VmAction::Delete { keep_disks }).await
+    let purge = ctx.purge_flag()? && !keep_disks;
+    act(&ctx, VmAction::Delete { keep_disks, purge }).await
 }
 
 /// Replace a VM's missing disks from its replica or its latest backup, or with empty disks.

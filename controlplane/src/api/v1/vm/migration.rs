@@ -112,7 +112,7 @@ fn move_command(
 ///
 /// The other cluster need not agree. If it is running the VM and the owner is `here`, the VM can run
 /// twice. A source that keeps the VM leaves it stopped. A cluster that gives the VM up keeps its
-/// disks as volumes.
+/// disks in the trash.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/migration/resolve",
     operation_id = "resolve_migration",
     request_body = ResolveMigration,

@@ -1,5 +1,6 @@
 // Dialogs that rename, clone, export, repin or delete a VM.
 
+import { offerUndo } from "~/pages/trash/restore";
 import { useState } from "react";
 import { useNavigate, useParams } from "react-router";
 import { api, unwrap, withRefreshPaused } from "~/api";
@@ -145,7 +146,9 @@ export function DeleteDialog({ vm, onClose }: VmDialogProps) {
   const navigate = useNavigate();
   async function remove() {
     const params = vmParams(vm, { keep_disks: keepDisks });
-    showWarnings(await unwrap(api.DELETE("/api/v1/vms/{vm}", { params })));
+    const accepted = await unwrap(api.DELETE("/api/v1/vms/{vm}", { params }));
+    showWarnings(accepted);
+    void offerUndo({ ...vm, id: accepted.operation.id }, vm.state === "running");
     if (route.vm) await navigate(paths.vms(), { replace: true });
   }
   return (
@@ -158,7 +161,7 @@ export function DeleteDialog({ vm, onClose }: VmDialogProps) {
     >
       <p>
         This deletes the VM from project {vm.project}
-        {keepDisks ? "" : ", with its disks and snapshots"}. It cannot be undone.
+        {keepDisks ? "" : ", with its disks and snapshots"}. It can be brought back only while it is in the trash.
       </p>
       <CheckboxField
         label="Keep the disks as volumes"

@@ -161,7 +161,7 @@ impl Transaction<'_> {
     /// Leaves a VM whose move is in doubt to the destination.
     pub(super) fn give_up(&mut self, id: VmId) {
         self.remember_decision(id, MoveEnd::GivenUp);
-        let warning = "the destination has not confirmed the VM; its disks are kept as volumes";
+        let warning = "the destination has not confirmed the VM; its disks are kept in the trash";
         self.warn_operation_on(OperationSubject::Vm(id), warning);
         self.finish_outgoing(id, DiskRetention::All);
     }

@@ -32,7 +32,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Forces off the VMs that the peer claims in a later epoch, and keeps their disks as volumes.
+    /// Forces off the VMs that the peer claims in a later epoch, and keeps their disks in the trash.
     /// A VM that was never in the plan has no claim, so the peer cannot remove it.
     fn remove_superseded_vms(&mut self, plan: &RecoveryPlan) {
         let (ours, theirs) = (self.plan_claims(plan), &plan.status.progress.peer_claims);
@@ -47,7 +47,7 @@ impl Transaction<'_> {
         }
         let message = format!(
             "{plan}: peer {} owns these VMs, so this cluster removes its copies and keeps their \
-             disks as volumes: {}",
+             disks in the trash: {}",
             plan.spec.peer,
             names.join(", ")
         );

@@ -152,7 +152,7 @@ impl BuiltInRole {
         use AccessKind as K;
         let is_workload =
             matches!(kind, K::Vms | K::Images | K::Volumes | K::Secrets | K::Operations)
-                || matches!(kind, K::Backups | K::Schedules | K::SecurityGroups);
+                || matches!(kind, K::Backups | K::Schedules | K::SecurityGroups | K::Trash);
         match (self, verb) {
             (Self::Admin, _) | (Self::Auditor, Verb::Read) => true,
             (Self::Viewer | Self::Operator, Verb::Read) => !matches!(
