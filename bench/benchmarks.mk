@@ -102,6 +102,11 @@ bench-site: ## Measure how closely three hosts stay to their site's bandwidth ca
 	$(BUILD_BENCH)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench site
 
+bench-trash: ## Time the deletion and restore of a VM with 4 MiB and with 4 GiB of data (root)
+	@packaging/setup.sh build lab
+	$(BUILD_BENCH)
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench trash
+
 bench-start: ## Compare `vm start` with `virsh start` (root)
 	@packaging/setup.sh build lab
 	$(BUILD_BENCH)

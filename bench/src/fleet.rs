@@ -25,6 +25,7 @@ pub(crate) mod quorum;
 pub(crate) mod site;
 pub(crate) mod start;
 mod switch;
+pub(crate) mod trash;
 
 /// One part of the `fleet` benchmark. The user can select the parts to run on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -56,6 +56,8 @@ enum Benchmark {
     Import(fleet::import::ImportArguments),
     /// Compare backup and restore with restic and borg
     Backup(backup::BackupArguments),
+    /// Time the deletion and restore of a VM with 4 MiB and with 4 GiB of data
+    Trash,
     /// Compare live migration with libvirt's native migration
     Migration(migration::MigrationArguments),
     /// Compare operations across clusters with the same operations within one cluster
@@ -94,6 +96,7 @@ fn main() -> ExitCode {
         Benchmark::Hde(arguments) => hde::run(arguments),
         Benchmark::Import(arguments) => fleet::import::run(arguments),
         Benchmark::Backup(arguments) => backup::run(arguments),
+        Benchmark::Trash => fleet::trash::run(),
         Benchmark::Migration(arguments) => migration::run(arguments),
         Benchmark::Federation(arguments) => federation::run(arguments),
         Benchmark::Start(arguments) => fleet::start::run(arguments),
