@@ -96,7 +96,8 @@ pub struct RestoreBackup {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum RestoreDestination {
-    /// Replaces disks of the VM that was backed up. The VM must be stopped, and keeps its spec.
+    /// Replaces disks of the VM that was backed up. The VM must be stopped. It keeps its spec,
+    /// except that it gets back the disks that were removed since.
     InPlace {
         /// The disks to replace. The default is all disks, the UEFI variables and the TPM state.
         #[serde(default)]

@@ -2,6 +2,7 @@
 
 mod capture;
 mod catalog;
+mod choices;
 mod control_plane;
 mod copies;
 mod disaster;

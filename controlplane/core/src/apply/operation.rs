@@ -98,7 +98,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    fn check_operation_id(&self, id: OperationId) -> Result<(), Rejection> {
+    pub(crate) fn check_operation_id(&self, id: OperationId) -> Result<(), Rejection> {
         self.operation(id).map_or(Ok(()), |_| Err(conflict!("operation {id} already exists")))
     }
 

@@ -46,18 +46,18 @@ fn with_hosts(name: &str, hosts: u8, test: impl FnOnce(&mut Lab) -> Result<()>) 
 }
 
 /// Runs `novacron` commands that are separated by semicolons.
-fn run(lab: &Lab, lines: &str) -> Result<()> {
+pub(crate) fn run(lab: &Lab, lines: &str) -> Result<()> {
     lines.split(';').try_for_each(|line| lab.cli().run_line(line.trim()).map(drop))
 }
 
 /// Returns the path of a file in the VM's directory on its host.
-fn file(lab: &Lab, vm: &str, name: &str) -> Result<PathBuf> {
+pub(crate) fn file(lab: &Lab, vm: &str, name: &str) -> Result<PathBuf> {
     let vm = lab.fleet().vm(vm)?;
     let host = lab.host(vm.host.context("the VM has no host")?.name.as_str())?;
     Ok(host.vm_dir(&vm.meta.id.to_string()).join(name))
 }
 
-fn is_written(lab: &Lab, vm: &str, disk: &str) -> Result<bool> {
+pub(crate) fn is_written(lab: &Lab, vm: &str, disk: &str) -> Result<bool> {
     let disk = file(lab, vm, disk)?;
     ensure!(disk.exists(), "{vm} lacks {}", disk.display());
     Ok(qemu_io("read", &disk).is_ok())

@@ -11,7 +11,10 @@ use novacron_protocol::backup::restore::{
     BootTestResult, DesiredRestore, RestorePurpose, RestoreStart, RestoreView,
 };
 use novacron_protocol::scheduling::cloud::Capability;
-use novacron_protocol::vm::{DiskOrigin, HaPolicy, StopMode, TargetState, VmSpec, VmState};
+use novacron_protocol::storage::trash::derived_id;
+use novacron_protocol::vm::{
+    DataDisk, DiskOrigin, HaPolicy, StopMode, TargetState, VmSpec, VmState,
+};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Bounded as _, ByteCount, HostId, Name, ObjectId, OperationId, VmId};
 
@@ -135,7 +138,11 @@ impl Transaction<'_> {
             conflict!("cannot restore {backup} in place: its VM is gone; restore it as a new VM")
         })?;
         self.require_capability(vm, Capability::Backup)?;
-        check_disks(vm, metadata_of(backup)?, disks)?;
+        let mut completed = vm.clone();
+        if !self.is_from_0_2 {
+            completed.spec.disks.extend(self.removed_disks(vm, metadata_of(backup)?, disks));
+        }
+        check_disks(&completed, metadata_of(backup)?, disks)?;
         let request =
             if disks.is_empty() { VmRequest::Restore } else { VmRequest::RestoreSomeDisks };
         let admission = self.admit(vm, request)?;
@@ -160,6 +167,12 @@ impl Transaction<'_> {
             RestoreStart::LeaveStopped => TargetState::Stopped,
             RestoreStart::Start | RestoreStart::Live => TargetState::Running,
         };
+        if completed.spec != vm.spec {
+            self.check_operation_id(operation)?;
+            let edit = OperationId::from_uuid(derived_id(operation.as_uuid(), b"edit"));
+            self.set_spec(id, &completed.spec, edit, None)?;
+            self.end_operation(edit, OperationStatus::Done);
+        }
         self.begin_operation(operation, OperationKind::RestoreVm, OperationSubject::Vm(id))?;
         if !self.is_from_0_2 && self.vm(id).is_some_and(|vm| vm.status.replicas.source_failed) {
             self.set_replica_aside(id);
@@ -172,6 +185,27 @@ impl Transaction<'_> {
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         self.retarget(id, target, StopMode::Graceful);
         Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Returns the `chosen` data disks of a backup, or else all, that `vm` no longer has.
+    fn removed_disks(&self, vm: &Vm, metadata: &BackupMetadata, chosen: &[Name]) -> Vec<DataDisk> {
+        let wanted =
+            metadata.disks.iter().filter(|it| chosen.is_empty() || chosen.contains(&it.name));
+        let removed = wanted.filter(|saved| vm.spec.disks.iter().all(|it| it.name != saved.name));
+        let disks = removed.filter_map(|saved| {
+            let former = metadata.spec.disks.iter().find(|it| it.name == saved.name)?.clone();
+            let pool = former.pool.clone().filter(|pool| self.pool(pool).is_some());
+            // Another device may have taken its address.
+            Some(DataDisk {
+                size: saved.size,
+                pool,
+                volume: None,
+                slot: None,
+                pci_slot: None,
+                ..former
+            })
+        });
+        disks.collect()
     }
 
     /// Starts filling the missing `disks` of a VM from `backup`. An empty list means all.

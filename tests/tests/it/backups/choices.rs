@@ -1,0 +1,35 @@
+//! The choice of what a backup holds, and of where it is restored.
+
+use anyhow::{Result, ensure};
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::testing::{self, CpuLoad};
+use novacron_tests::lab::{Lab, Plan};
+
+use super::support::back_up;
+use crate::guests::safety::qemu_io;
+use crate::storage::trash::{file, is_written, run};
+
+#[test]
+fn backups_follow_the_choice_of_disks_and_destination() -> Result<()> {
+    let plan = Plan { name: "choices".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        lab.add_repository()?;
+        lab.fleet().import_disk("sector", &lab.guest)?;
+        run(lab, "vm create db --image sector --memory 64MiB --stopped")?;
+        run(lab, "vm disk attach db data --size 1MiB")?;
+        qemu_io("write", &file(lab, "db", "data-data.qcow2")?)?;
+        let first = back_up(lab, "db")?.meta.name.to_string();
+        deleted_disk_is_restored(lab, &first)?;
+        Ok(())
+    })
+}
+
+fn deleted_disk_is_restored(lab: &Lab, backup: &str) -> Result<()> {
+    run(lab, "vm disk detach db data; volume delete db-data --purge")?;
+    run(
+        lab,
+        &format!("backup restore {backup} --in-place --disk data; vm start db; vm stop db --force"),
+    )?;
+    ensure!(is_written(lab, "db", "data-data.qcow2")?);
+    Ok(())
+}
