@@ -121,5 +121,9 @@ pub enum RestoreDestination {
         /// default is the NICs in the backup.
         #[serde(default)]
         networks: Option<Vec<Name>>,
+        /// The project of the backup, if the VM is created in another. The caller needs `connect
+        /// backups` in both.
+        #[serde(default)]
+        from_project: Option<Name>,
     },
 }

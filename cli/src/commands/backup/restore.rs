@@ -47,6 +47,9 @@ pub(crate) struct RestoreArgs {
     /// Replace only this disk: `root` or a data disk; can be repeated
     #[arg(long = "disk", value_name = "DISK", conflicts_with = "name")]
     disks: Vec<Name>,
+    /// Take the backup from this project, and create the VM in the current one
+    #[arg(long, value_name = "PROJECT", conflicts_with_all = ["in_place", "keep_identity"])]
+    from_project: Option<Name>,
     /// Create the VM on this host
     #[arg(long, conflicts_with = "in_place")]
     host: Option<Name>,
@@ -88,24 +91,31 @@ pub(super) fn run(invocation: &Invocation, command: RestoreCommand) -> CliResult
 fn restore(invocation: &Invocation, args: RestoreArgs) -> CliResult {
     let RestoreArgs { backup, name, in_place, disks, host, start, live, detach, .. } = args;
     let client = invocation.client()?;
-    let backup = resolve::find::<BackupView>(client, &backup)?.view;
+    let (backup, vm) = match name.clone().filter(|_| args.from_project.is_some()) {
+        Some(name) => (novacron_client::encode(&backup), name),
+        None => {
+            let found = resolve::find::<BackupView>(client, &backup)?.view;
+            (found.meta.id.to_string(), name.clone().unwrap_or(found.vm_name))
+        }
+    };
     let (start, result) = match (live, start) {
         (true, _) => (RestoreStart::Live, "is running while its data arrives"),
         (false, true) => (RestoreStart::Start, "is restored and running"),
         (false, false) => (RestoreStart::LeaveStopped, "is restored and stopped"),
     };
-    let summary = format!("{} {result}", name.as_ref().unwrap_or(&backup.vm_name));
+    let summary = format!("{vm} {result}");
     let to = match name.filter(|_| !in_place) {
         Some(name) => RestoreDestination::NewVm {
             name,
             host,
+            from_project: args.from_project,
             keep_identity: args.keep_identity,
             keep_labels: args.keep_labels,
             networks: (args.no_network || !args.network.is_empty()).then_some(args.network),
         },
         None => RestoreDestination::InPlace { disks },
     };
-    let target = format!("/backups/{}/restore", backup.meta.id);
+    let target = format!("/backups/{backup}/restore");
     follow(invocation, client.post(&target, &RestoreBackup { to, start })?, detach, &summary)
 }
 

@@ -180,8 +180,9 @@ impl Drop for CancelOnDrop<'_> {
 /// Returns the latest backup of `vm`, if the schedule's author could start its test by hand.
 fn testable_backup(state: &State, schedule: &Schedule, vm: VmId) -> Result<ObjectId, AttemptError> {
     let backup = state.latest_backup(vm).ok_or_else(|| AttemptError::failed("no backup"))?;
-    let (mut spec, _) =
-        state.restored_spec(backup).map_err(|it| AttemptError::Failed(it.message))?;
+    let (mut spec, _) = state
+        .restored_spec(backup, &backup.meta.project)
+        .map_err(|it| AttemptError::Failed(it.message))?;
     (spec.networks, spec.dedicated) = Default::default();
     match added_host_powers(None, &spec).find(|it| !state.author_may(schedule, Verb::Write, *it)) {
         Some(kind) => {

@@ -4,7 +4,7 @@ import { useState } from "react";
 import { useNavigate } from "react-router";
 import { api, errorText, type Schema, unwrap, waitForOperation } from "~/api";
 import { paths } from "~/lib/paths";
-import { CheckboxField, ConfirmDialog, FormDialog, SelectField, TextField, toast } from "~/ui";
+import { CheckboxField, ConfirmDialog, FormDialog, ProjectField, SelectField, TextField, toast } from "~/ui";
 import { type Backup, backupParams } from "./backup";
 
 type Props = { backup: Backup; onClose: () => void };
@@ -42,7 +42,8 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
   const [keepIdentity, setKeepIdentity] = useState(false);
   const [keepLabels, setKeepLabels] = useState(false);
   const [offline, setOffline] = useState(false);
-  const { startField, restore } = useRestore(backup);
+  const [project, setProject] = useState(backup.project);
+  const { startField, restore } = useRestore({ ...backup, project });
   return (
     <FormDialog
       title={`Restore ${backup.name} as a new VM`}
@@ -52,6 +53,7 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
           type: "new-vm",
           name,
           host: host || null,
+          from_project: backup.project,
           keep_identity: keepIdentity,
           keep_labels: keepLabels,
           networks: offline ? [] : null,
@@ -60,6 +62,7 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
       onClose={onClose}
     >
       <TextField label="Name" name="/to/name" required value={name} onChange={setName} />
+      <ProjectField value={project} onChange={setProject} />
       <TextField label="Host" name="/to/host" placeholder="Any" value={host} onChange={setHost} />
       {startField}
       <CheckboxField label="Leave out its NICs" value={offline} onChange={setOffline} />

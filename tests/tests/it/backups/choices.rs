@@ -1,6 +1,7 @@
 //! The choice of what a backup holds, and of where it is restored.
 
 use anyhow::{Result, ensure};
+use novacron_api::vm::VmView;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
@@ -20,6 +21,7 @@ fn backups_follow_the_choice_of_disks_and_destination() -> Result<()> {
         qemu_io("write", &file(lab, "db", "data-data.qcow2")?)?;
         let first = back_up(lab, "db")?.meta.name.to_string();
         deleted_disk_is_restored(lab, &first)?;
+        another_project_gets_a_copy(lab, &first)?;
         Ok(())
     })
 }
@@ -32,4 +34,13 @@ fn deleted_disk_is_restored(lab: &Lab, backup: &str) -> Result<()> {
     )?;
     ensure!(is_written(lab, "db", "data-data.qcow2")?);
     Ok(())
+}
+
+fn another_project_gets_a_copy(lab: &Lab, backup: &str) -> Result<()> {
+    let restore = format!("--project staging backup restore {backup} --as db");
+    run(lab, "project create staging")?;
+    ensure!(run(lab, &restore).is_err());
+    run(lab, &format!("{restore} --from-project default"))?;
+    let copy: VmView = lab.cli().json(&["--project", "staging", "vm", "show", "db"])?;
+    qemu_io("read", &lab.hosts[0].vm_dir(&copy.meta.id.to_string()).join("data-data.qcow2"))
 }

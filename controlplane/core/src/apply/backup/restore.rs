@@ -46,27 +46,30 @@ impl State {
         })
     }
 
-    /// Returns the spec of a new VM for `backup`, and warnings about its differences from the
+    /// Returns the spec of a new VM in `project` for `backup`, and warnings about its differences from the
     /// original.
     ///
     /// # Errors
     /// If the backup has no data, or the VM needs a kernel image that is missing.
-    pub fn restored_spec(&self, backup: &Backup) -> Result<(VmSpec, Vec<String>), Rejection> {
+    pub fn restored_spec(
+        &self,
+        backup: &Backup,
+        project: &Name,
+    ) -> Result<(VmSpec, Vec<String>), Rejection> {
         // After a control-plane restore, no member may have the data of a listed image.
-        self.spec_with_images(backup, |image| !image.status.holders.is_empty())
+        self.spec_with_images(backup, project, |image| !image.status.holders.is_empty())
     }
 
     fn spec_with_images(
         &self,
         backup: &Backup,
+        project: &Name,
         is_usable: impl Fn(&Image) -> bool,
     ) -> Result<(VmSpec, Vec<String>), Rejection> {
-        let has_image = |id| {
-            self.image(id).is_some_and(|it| it.meta.project == backup.meta.project && is_usable(it))
-        };
-        let has_pool = |pool: &Name| {
-            self.pool(pool).is_some_and(|it| it.spec.settings.allows(&backup.meta.project))
-        };
+        let has_image =
+            |id| self.image(id).is_some_and(|it| it.meta.project == *project && is_usable(it));
+        let has_pool =
+            |pool: &Name| self.pool(pool).is_some_and(|it| it.spec.settings.allows(project));
         adapted_spec(metadata_of(backup)?.into(), has_image, has_pool)
             .map_err(|error| conflict!("cannot restore {backup}: {error}"))
     }
@@ -275,11 +278,12 @@ impl Transaction<'_> {
         if let Some((field, message)) = request.test.first_breach() {
             return Err(Rejection::invalid(&field, format!("{field} {message}")));
         }
+        self.target_project = self.project_of(ResourceId::Backup(request.backup)).cloned();
         let backup = self.resources.backups.require(request.backup)?;
         let original = backup.spec.origin.vm;
         let (spec, _) = match self.is_from_0_2 {
-            true => self.spec_with_images(backup, |_| true)?,
-            false => self.restored_spec(backup)?,
+            true => self.spec_with_images(backup, &backup.meta.project, |_| true)?,
+            false => self.restored_spec(backup, &backup.meta.project)?,
         };
         let spec = Box::new(boot_test_spec(&spec, &backup.meta.name));
         let name = format!("boot-test-{id}").parse().expect("a UUID is valid in a name");
@@ -293,22 +297,27 @@ impl Transaction<'_> {
         self.insert_restored(vm, OperationKind::TestBackup, operation, host)
     }
 
-    /// Builds the record of a new VM in the project of `backup`.
+    /// Builds the record of a new VM with the data of `backup`.
     fn restored_vm(
-        &mut self,
+        &self,
         backup: ObjectId,
         new: &NewVm,
         purpose: RestorePurpose,
         live: bool,
     ) -> Result<Vm, Rejection> {
-        self.target_project = self.project_of(ResourceId::Backup(backup)).cloned();
         let backup = self.resources.backups.require(backup)?;
         if let Some(plan) = self.recovery_plan_of(new.id) {
             return Err(conflict!("cannot restore {backup} with its VM's id: {plan} has that VM"));
         }
-        let mut vm = self.new_vm(new, self.check_spec(&backup.meta.project, &new.spec)?)?;
+        let mut vm = self.new_vm(new, self.check_spec(&self.target_project(), &new.spec)?)?;
         self.check_mac_addresses(&vm, &new.spec, &[])?;
         if new.id == backup.spec.origin.vm {
+            // All backups of one VM must be in one project.
+            if vm.meta.project != backup.meta.project {
+                return Err(conflict!(
+                    "cannot restore {backup} with its VM's id in another project"
+                ));
+            }
             self.reuse_addresses(&mut vm, &metadata_of(backup)?.addresses);
         }
         let mut restore = restore_of(backup, new.operation, purpose);

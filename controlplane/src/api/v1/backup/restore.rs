@@ -48,7 +48,15 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
     if let Some(outcome) = ctx.previous_outcome(&state)? {
         return accepted(&AppliedChange { outcome, state });
     }
-    let source = ctx.find::<BackupSpec>(&state)?;
+    let source = match &request.to {
+        RestoreDestination::NewVm { from_project: Some(from), .. } => {
+            ctx.caller.require(&state, Verb::Connect, AccessKind::Backups, Some(from))?;
+            find::visible::<BackupSpec>(&state, from.as_str(), &ctx.target, |it| {
+                it.meta.project == *from
+            })?
+        }
+        _ => ctx.find::<BackupSpec>(&state)?,
+    };
     let (backup, start, operation) = (source.meta.id, request.start, ctx.new_operation());
     check_bounds("/to", &request.to)?;
     match request.to {
@@ -60,9 +68,9 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
             let command = VmCommand::RestoreInPlace { backup, disks, start, operation };
             accepted_with(&ctx.change(command).await?, warnings)
         }
-        RestoreDestination::NewVm { name, host, keep_identity, keep_labels, networks } => {
+        RestoreDestination::NewVm { name, host, keep_identity, keep_labels, networks, .. } => {
             let host = find::host_id(&state, host.as_ref().map(Name::as_str))?;
-            let (mut spec, mut warnings) = state.restored_spec(source)?;
+            let (mut spec, mut warnings) = state.restored_spec(source, ctx.project())?;
             if let Some(networks) = networks {
                 connect_to(&mut spec, networks);
             }
@@ -198,7 +206,7 @@ async fn test(ctx: RequestContext, OptionalJson(test): OptionalJson<BootTest>) -
     ctx.caller.require(&state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
     check_bounds("", &test)?;
     // The temporary VM keeps the backup's storage pools and CPU model.
-    let (mut spec, _) = state.restored_spec(ctx.find::<BackupSpec>(&state)?)?;
+    let (mut spec, _) = state.restored_spec(ctx.find::<BackupSpec>(&state)?, ctx.project())?;
     (spec.networks, spec.dedicated) = Default::default();
     ctx.caller.require_host_powers(&state, None, &spec)?;
     let (vm, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
