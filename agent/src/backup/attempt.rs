@@ -114,9 +114,19 @@ impl BackupAttempt {
         }
         let full_read = match request.full {
             true => Some("a full read was requested".to_owned()),
-            false => capture.disks.iter().find_map(|it| Some(it.full_read.as_ref()?.to_string())),
+            false => {
+                self.saved_disks(&capture).find_map(|it| Some(it.full_read.as_ref()?.to_string()))
+            }
         };
         Ok(StoredBackup { metadata, full_read })
+    }
+
+    /// Returns the captured disks that belong in a backup.
+    fn saved_disks<'a>(&'a self, capture: &'a Capture) -> impl Iterator<Item = &'a CapturedDisk> {
+        capture.disks.iter().filter(|captured| {
+            let mut skipped = self.vm.spec.disks.iter().filter(|disk| disk.skip_backup);
+            skipped.all(|disk| captured.role != ReplicaFileRole::Data(disk.name.clone()))
+        })
     }
 
     /// Reads a manifest of this VM. Returns `None` if it is missing or damaged.
@@ -163,7 +173,7 @@ impl BackupAttempt {
                 .map(|port| (port.slot, port.addresses.clone()))
                 .collect(),
             boot: self.vm.boot.clone(),
-            disks: capture.disks.iter().map(disk).collect(),
+            disks: self.saved_disks(capture).map(disk).collect(),
             consistency: capture.consistency,
         }
     }
@@ -177,7 +187,7 @@ impl BackupAttempt {
         progress: &Progress,
     ) -> Result<Manifest, RepositoryError> {
         let names = metadata.disks.iter().map(|disk| disk.name.as_str());
-        let disks = names.zip(capture.disks.iter().map(|disk| -> &dyn DiskSource { disk }));
+        let disks = names.zip(self.saved_disks(capture).map(|disk| -> &dyn DiskSource { disk }));
         let attachments = [
             (NVRAM_ATTACHMENT, capture.firmware.nvram.as_deref()),
             (TPM_ATTACHMENT, capture.firmware.tpm.as_deref()),

@@ -133,6 +133,9 @@ pub struct DataDisk {
     /// An existing volume to attach. Without one, the disk starts empty.
     #[serde(default)]
     pub volume: Option<VolumeId>,
+    /// Whether backups leave the disk out. A VM that is made from one gets an empty disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_backup: bool,
     /// I/O limits of the disk.
     #[serde(default)]
     pub limits: IoLimits,
@@ -148,7 +151,18 @@ impl DataDisk {
     /// Creates an empty disk with default settings.
     pub fn new(name: Name, size: ByteCount) -> Self {
         let DiskOptions { bus, cache, pool, limits, slot, pci_slot } = DiskOptions::default();
-        Self { name, size, bus, cache, pool, volume: None, limits, slot, pci_slot }
+        Self {
+            name,
+            size,
+            bus,
+            cache,
+            pool,
+            volume: None,
+            skip_backup: false,
+            limits,
+            slot,
+            pci_slot,
+        }
     }
 }
 

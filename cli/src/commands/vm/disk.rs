@@ -46,6 +46,9 @@ pub(crate) enum DiskCommand {
         /// Attach the disk to this bus [default: virtio for Linux, otherwise sata or ide]
         #[arg(long, value_name = "BUS", value_parser = ["virtio", "scsi", "sata", "ide"])]
         bus: Option<String>,
+        /// Leave the disk out of backups
+        #[arg(long)]
+        skip_backup: bool,
         #[command(flatten)]
         detach: Detach,
     },
@@ -101,7 +104,7 @@ pub(super) fn run(invocation: &Invocation, command: DiskCommand) -> CliResult {
             let vm = resolve::find::<VmView>(client, &vm)?;
             invocation.output.show(&vm.value["spec"]["disks"], || Ok(list(invocation, &vm.view)))
         }
-        DiskCommand::Attach { vm, name, size, volume, pool, bus, detach } => {
+        DiskCommand::Attach { vm, name, size, volume, pool, bus, skip_backup, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let volume =
                 volume.map(|text| resolve::find::<VolumeView>(client, &text)).transpose()?;
@@ -111,6 +114,7 @@ pub(super) fn run(invocation: &Invocation, command: DiskCommand) -> CliResult {
                 "size": size.or(volume.as_ref().map(|volume| volume.spec.size)),
                 "bus": bus,
                 "cache": "auto",
+                "skip_backup": skip_backup,
                 "pool": pool.as_ref().or(volume.as_ref().and_then(|volume| volume.spec.pool.as_ref())),
                 "volume": volume.as_ref().map(|volume| volume.id),
             });

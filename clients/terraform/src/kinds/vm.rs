@@ -106,6 +106,7 @@ const DISK: &[Field] = &[
     required("name", Text),
     required("size", DISK_SIZE),
     optional("volume", Text),
+    defaulted("skip_backup", Bool, "false"),
     BUS,
     CACHE,
     POOL,

@@ -5,7 +5,7 @@ import type { ReactNode } from "react";
 import { type Schema, useApi, useList, usePermissions } from "~/api";
 import * as bounds from "~/api/bounds";
 import { formatBytes } from "~/lib/format";
-import { Button, Card, ListField, NumberField, SelectField, SizeField, TextField } from "~/ui";
+import { Button, Card, CheckboxField, ListField, NumberField, SelectField, SizeField, TextField } from "~/ui";
 import { Binding, type SpecProps } from "./binding";
 
 interface DeviceListProps<Device> {
@@ -133,6 +133,7 @@ function DataDiskFields({ disk, vm }: { disk: Binding<Schema<"DataDisk">>; vm: S
           />
         )}
       </div>
+      <CheckboxField label="Leave it out of backups" {...disk.field("skip_backup", false)} />
       <DiskOptions title="Disk options" disk={options} exists={Boolean(stored)} />
     </>
   );

@@ -188,6 +188,7 @@ pub(super) fn spec() -> VmSpec {
             cache: DiskCache::Unsafe,
             pool: None,
             volume: Some(volume().id),
+            skip_backup: false,
         }],
         networks: vec![Nic {
             bridge: Some(local_name("br0")),

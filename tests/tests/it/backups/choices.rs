@@ -22,6 +22,7 @@ fn backups_follow_the_choice_of_disks_and_destination() -> Result<()> {
         let first = back_up(lab, "db")?.meta.name.to_string();
         deleted_disk_is_restored(lab, &first)?;
         another_project_gets_a_copy(lab, &first)?;
+        skipped_disk_is_left_alone(lab)?;
         Ok(())
     })
 }
@@ -43,4 +44,16 @@ fn another_project_gets_a_copy(lab: &Lab, backup: &str) -> Result<()> {
     run(lab, &format!("{restore} --from-project default"))?;
     let copy: VmView = lab.cli().json(&["--project", "staging", "vm", "show", "db"])?;
     qemu_io("read", &lab.hosts[0].vm_dir(&copy.meta.id.to_string()).join("data-data.qcow2"))
+}
+
+fn skipped_disk_is_left_alone(lab: &Lab) -> Result<()> {
+    run(lab, "vm disk attach db cache --size 1MiB --skip-backup")?;
+    qemu_io("write", &file(lab, "db", "data-cache.qcow2")?)?;
+    let backup = back_up(lab, "db")?.meta.name;
+    run(lab, &format!("backup restore {backup} --in-place; backup restore {backup} --as copy"))?;
+    ensure!(
+        is_written(lab, "db", "data-cache.qcow2")? && !is_written(lab, "copy", "data-cache.qcow2")?
+    );
+    ensure!(is_written(lab, "copy", "data-data.qcow2")?);
+    Ok(())
 }

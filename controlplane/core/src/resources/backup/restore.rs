@@ -41,6 +41,9 @@ pub fn adapted_spec(
     let saved = |name: &str| original.disks.iter().find(|disk| disk.name.as_str() == name);
     for disk in &mut spec.disks {
         disk.volume = None;
+        if disk.skip_backup && saved(disk.name.as_str()).is_none() {
+            warnings.push(format!("disk {} was not backed up, so it is empty", disk.name));
+        }
         disk.size = saved(disk.name.as_str()).map_or(disk.size, |it| it.size.max(disk.size));
     }
     let image_disk = original.boot.and_then(ImageBoot::disk);
