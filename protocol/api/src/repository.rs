@@ -4,6 +4,7 @@ use novacron_protocol::backup::repository::RepositorySettings;
 use novacron_protocol::{ByteCount, ObjectId, UtcTime};
 use serde::{Deserialize, Serialize};
 
+use crate::backup::BackupView;
 use crate::operation::{OperationRef, OperationView};
 use crate::resource::ResourceMeta;
 
@@ -49,4 +50,13 @@ pub struct MaintenanceAccepted {
 pub struct RepositoryKeyView {
     /// 64 hexadecimal digits.
     pub key: String,
+}
+
+/// The backups of VMs that a prune of a repository would delete now.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PrunePreview {
+    pub expired: usize,
+    pub kept: usize,
+    /// The oldest 1,000 of the expired backups that the caller may read.
+    pub backups: Vec<BackupView>,
 }

@@ -174,7 +174,7 @@ fn age_of(at: UtcTime) -> String {
     age::since(at, clock::wall())
 }
 
-fn list(invocation: &Invocation, backups: &[BackupView]) -> String {
+pub(super) fn list(invocation: &Invocation, backups: &[BackupView]) -> String {
     let mut table = Table::new(&["NAME", "VM", "STATE", "REPOSITORY", ">SIZE", ">STORED", ">AGE"]);
     for backup in backups {
         table.row(vec![

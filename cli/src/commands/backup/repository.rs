@@ -4,7 +4,9 @@ mod control_plane;
 mod settings;
 mod view;
 
-use novacron_api::repository::{MaintenanceAccepted, RepositoryKeyView, RepositoryView};
+use novacron_api::repository::{
+    MaintenanceAccepted, PrunePreview, RepositoryKeyView, RepositoryView,
+};
 use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::backup::repository::MaintenanceTask;
@@ -45,6 +47,9 @@ pub(crate) enum RepositoryCommand {
         /// running backups may have to start again
         #[arg(long)]
         immediate: bool,
+        /// List the backups of VMs that would be deleted, and change nothing
+        #[arg(long, conflicts_with_all = ["immediate", "detach"])]
+        dry_run: bool,
     },
     /// Read and authenticate the data of all backups
     Verify(TaskArgs),
@@ -106,7 +111,8 @@ pub(crate) fn run(invocation: &Invocation, command: RepositoryCommand) -> CliRes
         C::Delete(it) => resource::delete::<RepositoryView>(invocation, &it.repository),
         C::Check(args) => maintain(invocation, &args, &Task::Check),
         C::Scan(args) => maintain(invocation, &args, &Task::Scan),
-        C::Prune { args, immediate } => maintain(invocation, &args, &Task::Prune { immediate }),
+        C::Prune { args, dry_run: true, .. } => preview_prune(invocation, &args.repository),
+        C::Prune { args, immediate, .. } => maintain(invocation, &args, &Task::Prune { immediate }),
         C::Verify(args) => maintain(invocation, &args, &Task::Verify),
         C::Sync { args, to } => maintain(invocation, &args, &Task::Sync { to }),
         C::BackUpControlPlane { args, images } => {
@@ -134,4 +140,15 @@ fn maintain(invocation: &Invocation, args: &TaskArgs, task: &MaintenanceTask) ->
             .map(|it| it.message + "\n")
             .unwrap_or_default())
     })
+}
+
+fn preview_prune(invocation: &Invocation, repository: &str) -> CliResult {
+    let client = invocation.client()?;
+    let id = resolve::find::<RepositoryView>(client, repository)?.view.meta.id;
+    let preview = client.get::<PrunePreview>(&format!("/repositories/{id}/prune-preview"))?;
+    let PrunePreview { expired, kept, backups } = &preview.view;
+    let table =
+        if backups.is_empty() { String::new() } else { super::catalog::list(invocation, backups) };
+    let text = format!("{table}a prune would delete {expired} backup(s) of VMs and keep {kept}\n");
+    invocation.output.print(&preview.value, text)
 }

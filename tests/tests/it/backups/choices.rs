@@ -23,7 +23,7 @@ fn backups_follow_the_choice_of_disks_and_destination() -> Result<()> {
         deleted_disk_is_restored(lab, &first)?;
         another_project_gets_a_copy(lab, &first)?;
         skipped_disk_is_left_alone(lab)?;
-        Ok(())
+        prune_does_what_its_preview_said(lab, &first)
     })
 }
 
@@ -55,5 +55,14 @@ fn skipped_disk_is_left_alone(lab: &Lab) -> Result<()> {
         is_written(lab, "db", "data-cache.qcow2")? && !is_written(lab, "copy", "data-cache.qcow2")?
     );
     ensure!(is_written(lab, "copy", "data-data.qcow2")?);
+    Ok(())
+}
+
+fn prune_does_what_its_preview_said(lab: &Lab, older: &str) -> Result<()> {
+    run(lab, "repository edit default --keep-last 1")?;
+    let preview = lab.cli().run_line("repository prune default --dry-run")?;
+    ensure!(preview.contains(older) && preview.contains("delete 1 backup(s) of VMs and keep 1"));
+    run(lab, &format!("backup show {older}; repository prune default; trash restore {older}"))?;
+    ensure!(lab.cli().run_line("repository prune default --dry-run")?.contains("delete 0"));
     Ok(())
 }

@@ -1,13 +1,16 @@
 //! Handlers for `/repositories`.
 
+use std::collections::BTreeSet;
+
 use axum::http::StatusCode;
 use novacron_api::operation::OperationRef;
 use novacron_api::repository::{
-    MaintenanceAccepted, MaintenanceView, RepositoryKeyView, RepositoryView,
+    MaintenanceAccepted, MaintenanceView, PrunePreview, RepositoryKeyView, RepositoryView,
 };
 use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_archive::BackupKey;
 use novacron_controlplane_core::command::RepositoryCommand;
+use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
 use novacron_controlplane_core::resources::backup::repository::{Repository, RepositorySpec};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, State};
@@ -31,6 +34,8 @@ use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::view;
 use crate::api::{diff, find};
 use crate::secrets::SealPurpose;
+use crate::tasks::maintenance::retention;
+use crate::threads::run_blocking;
 
 pub(crate) fn group() -> RouteGroup {
     let path = "/mnt/nas/novacron".to_owned();
@@ -44,7 +49,7 @@ pub(crate) fn group() -> RouteGroup {
         .with([crud::create_with::<RepositorySpec, _, _>(create, &example)])
         .with([crud::update_with::<RepositorySpec, RepositorySettings, _>(update)])
         .with([crud::delete::<RepositorySpec>()])
-        .with(routes![maintain])
+        .with(routes![maintain, preview_prune])
         .with(routes![export_key].map(|route| route.needs(Verb::Reveal, AccessKind::Repositories)))
 }
 
@@ -126,6 +131,33 @@ async fn maintain(ctx: RequestContext, Json(task): Json<MaintenanceTask>) -> Api
     let operation = change.state.operation(id).ok_or_else(|| find::missing("operation", id))?;
     let body = MaintenanceAccepted { operation: view::operation(&change.state, operation) };
     Ok(ApiResponse::json(StatusCode::ACCEPTED, &body).after(&change.state).follow(id))
+}
+
+/// List the backups of VMs that a prune would delete now, according to the catalog.
+#[utoipa::path(get, path = "/api/v1/repositories/{repository}/prune-preview",
+    responses((status = 200, description = "The expired backups", body = PrunePreview)))]
+async fn preview_prune(mut ctx: RequestContext) -> ApiResult {
+    const LISTED_MAX: usize = 1_000;
+    let read = ctx.read().await?;
+    run_blocking(move || {
+        let (state, now) = (&read.state, ctx.api.clock.timestamp());
+        let Repository { meta, spec, .. } = ctx.find::<RepositorySpec>(state)?;
+        let stored = || state.backups_in(meta.id).filter(|it| it.status.metadata.is_some());
+        let listed = BTreeSet::from_iter(stored().map(|it| it.spec.manifest.to_string()));
+        let ids = retention::expired(state, meta.id, &listed, &spec.settings, now);
+        let mut expired =
+            Vec::from_iter(stored().filter(|it| ids.contains(&it.spec.manifest.to_string())));
+        expired.retain(|it| !state.is_being_restored(it.meta.id));
+        let visible = expired.iter().filter(|it| {
+            ctx.caller.may(state, Verb::Read, AccessKind::Backups, Some(&it.meta.project))
+        });
+        let backups =
+            visible.take(LISTED_MAX).map(|it| BackupSpec::view(&ctx.api, state, it)).collect();
+        let preview =
+            PrunePreview { expired: expired.len(), kept: listed.len() - expired.len(), backups };
+        Ok(ApiResponse::ok(&preview).read_from(&read))
+    })
+    .await
 }
 
 /// Export a repository's encryption key.
