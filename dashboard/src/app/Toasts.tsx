@@ -14,16 +14,28 @@ export function Toasts() {
         <Notice
           key={id}
           tone={tone}
-          action={<>
-{undo && <Button small onClick={() => { dismissToast(id); undo(); }}>Undo</Button>}
-            <Button
-              variant="ghost"
-              small
-              iconOnly
-              icon={X}
-              aria-label="Dismiss"
-              onClick={() => dismissToast(id)}
-            /></>
+          action={
+            <>
+              {undo && (
+                <Button
+                  small
+                  onClick={() => {
+                    dismissToast(id);
+                    undo();
+                  }}
+                >
+                  Undo
+                </Button>
+              )}
+              <Button
+                variant="ghost"
+                small
+                iconOnly
+                icon={X}
+                aria-label="Dismiss"
+                onClick={() => dismissToast(id)}
+              />
+            </>
           }
         >
           {text}

@@ -11,7 +11,9 @@ const UNDO_MS = 15_000;
 let nextId = 0;
 
 /** The visible notifications, oldest first. */
-export const toasts = createStore<{ id: number; text: string; tone: Tone; undo?: () => void }[]>([]);
+export const toasts = createStore<{ id: number; text: string; tone: Tone; undo?: () => void }[]>(
+  [],
+);
 
 /** Removes a notification. */
 export function dismissToast(id: number) {
@@ -23,5 +25,6 @@ export function toast(text: string, tone: Tone = "ok", undo?: () => void) {
   const id = nextId++;
   const others = toasts.get().filter((it) => it.text !== text);
   toasts.set([...others, { id, text, tone, undo }].slice(-TOASTS_MAX));
-  if (tone !== "danger" && tone !== "warn") setTimeout(() => dismissToast(id), undo ? UNDO_MS : VISIBLE_MS);
+  if (tone !== "danger" && tone !== "warn")
+    setTimeout(() => dismissToast(id), undo ? UNDO_MS : VISIBLE_MS);
 }

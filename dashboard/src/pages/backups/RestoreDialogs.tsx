@@ -4,7 +4,15 @@ import { useState } from "react";
 import { useNavigate } from "react-router";
 import { api, errorText, type Schema, unwrap, waitForOperation } from "~/api";
 import { paths } from "~/lib/paths";
-import { CheckboxField, ConfirmDialog, FormDialog, ProjectField, SelectField, TextField, toast } from "~/ui";
+import {
+  CheckboxField,
+  ConfirmDialog,
+  FormDialog,
+  ProjectField,
+  SelectField,
+  TextField,
+  toast,
+} from "~/ui";
 import { type Backup, backupParams } from "./backup";
 
 type Props = { backup: Backup; onClose: () => void };

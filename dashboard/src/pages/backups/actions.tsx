@@ -1,7 +1,7 @@
 // The menu of a backup.
 
-import { offerUndo } from "~/pages/trash/restore";
 import { api, errorText, unwrap, waitForOperation } from "~/api";
+import { offerUndo } from "~/pages/trash/restore";
 import { type MenuItem, type MenuItems, toast } from "~/ui";
 import { useDialog } from "../access/shared";
 import { type Backup, backupParams } from "./backup";
@@ -58,7 +58,8 @@ export function useBackupActions(onRemoved?: () => void) {
           name,
           typed: state !== "failed",
           needs: ["delete", "backups", project],
-          consequence: "The backup can be brought back only while it is in the trash. Other backups are not affected.",
+          consequence:
+            "The backup can be brought back only while it is in the trash. Other backups are not affected.",
           run: remove,
         }),
         disabledReason: backup.protected ? "The backup is protected" : undefined,

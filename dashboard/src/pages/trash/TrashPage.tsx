@@ -4,7 +4,18 @@ import { Trash2 } from "lucide-react";
 import { useState } from "react";
 import { api, type Schema, unwrap, useApi, useList, useProject } from "~/api";
 import { formatBytes, formatDateTime, MISSING } from "~/lib/format";
-import { Button, CheckboxField, EmptyState, FormDialog, NumberField, Page, SelectField, Table, TextField, Time } from "~/ui";
+import {
+  Button,
+  CheckboxField,
+  EmptyState,
+  FormDialog,
+  NumberField,
+  Page,
+  SelectField,
+  Table,
+  TextField,
+  Time,
+} from "~/ui";
 import { useDialog } from "../access/shared";
 import { type Entry, entryParams, restoreEntry } from "./restore";
 
@@ -37,7 +48,10 @@ export default function TrashPage() {
       description={`Deleted and replaced data takes ${total}. A pool that runs short of space purges it early, except what never expires.`}
       actions={
         settings && (
-          <Button needs={["write", "pools"]} onClick={() => open(<RetentionDialog settings={settings} onClose={close} />)}>
+          <Button
+            needs={["write", "pools"]}
+            onClick={() => open(<RetentionDialog settings={settings} onClose={close} />)}
+          >
             Retention
           </Button>
         )
@@ -53,9 +67,24 @@ export default function TrashPage() {
           { header: "Name", cell: (it) => it.name, sortBy: (it) => it.name },
           { header: "Kind", cell: (it) => KINDS[it.kind], sortBy: (it) => it.kind },
           !selected && { header: "Project", secondary: true, cell: (it) => it.project },
-          { header: "Size", width: 100, align: "end", cell: (it) => formatBytes(it.size), sortBy: (it) => it.size },
-          { header: "Location", secondary: true, cell: (it) => [it.host?.name, ...it.pools].filter(Boolean).join(", ") || MISSING },
-          { header: "Since", secondary: true, cell: (it) => <Time at={it.since} />, sortBy: (it) => it.since },
+          {
+            header: "Size",
+            width: 100,
+            align: "end",
+            cell: (it) => formatBytes(it.size),
+            sortBy: (it) => it.size,
+          },
+          {
+            header: "Location",
+            secondary: true,
+            cell: (it) => [it.host?.name, ...it.pools].filter(Boolean).join(", ") || MISSING,
+          },
+          {
+            header: "Since",
+            secondary: true,
+            cell: (it) => <Time at={it.since} />,
+            sortBy: (it) => it.since,
+          },
           { header: "Expires", secondary: true, cell: expiry },
         ]}
         actions={(entry) => [
@@ -72,7 +101,8 @@ export default function TrashPage() {
               typed: true,
               needs: ["delete", "trash", entry.project],
               consequence: "Its data cannot be recovered.",
-              run: () => unwrap(api.DELETE("/api/v1/trash/{entry}", { params: entryParams(entry) })),
+              run: () =>
+                unwrap(api.DELETE("/api/v1/trash/{entry}", { params: entryParams(entry) })),
             }),
         ]}
         empty={
@@ -94,12 +124,21 @@ function RestoreDialog({ entry, onClose }: { entry: Entry; onClose: () => void }
   const hasChoices = entry.state === "stored" && !["volume", "backup"].includes(entry.kind);
   const body = hasChoices ? { to, start, name: to === "in-place" ? null : name } : {};
   return (
-    <FormDialog title={`Restore ${entry.name}`} submitLabel="Restore" onSubmit={() => restoreEntry(entry, body)} onClose={onClose}>
+    <FormDialog
+      title={`Restore ${entry.name}`}
+      submitLabel="Restore"
+      onSubmit={() => restoreEntry(entry, body)}
+      onClose={onClose}
+    >
       {hasChoices ? (
         <>
           <SelectField
             label="Destination"
-            hint={to === "in-place" ? "The VM must be stopped. Its current disks move to the trash." : undefined}
+            hint={
+              to === "in-place"
+                ? "The VM must be stopped. Its current disks move to the trash."
+                : undefined
+            }
             options={[
               { value: own, label: entry.vm ? `The VM ${entry.vm.name}` : "The VM as it was" },
               { value: "copy", label: "A copy with its own identity" },
@@ -107,7 +146,9 @@ function RestoreDialog({ entry, onClose }: { entry: Entry; onClose: () => void }
             value={to}
             onChange={setTo}
           />
-          {to !== "in-place" && <TextField label="Name" name="/name" required value={name} onChange={setName} />}
+          {to !== "in-place" && (
+            <TextField label="Name" name="/name" required value={name} onChange={setName} />
+          )}
           <CheckboxField label="Start the VM" value={start} onChange={setStart} />
         </>
       ) : (
@@ -117,9 +158,16 @@ function RestoreDialog({ entry, onClose }: { entry: Entry; onClose: () => void }
   );
 }
 
-function RetentionDialog({ settings, onClose }: { settings: Schema<"TrashSettings">; onClose: () => void }) {
+function RetentionDialog({
+  settings,
+  onClose,
+}: {
+  settings: Schema<"TrashSettings">;
+  onClose: () => void;
+}) {
   const [days, setDays] = useState(Math.ceil(settings.retention_ms / DAY_MS));
-  const save = () => unwrap(api.PUT("/api/v1/trash-settings", { body: { retention_ms: days * DAY_MS } }));
+  const save = () =>
+    unwrap(api.PUT("/api/v1/trash-settings", { body: { retention_ms: days * DAY_MS } }));
   return (
     <FormDialog title="Retention of the trash" submitLabel="Save" onSubmit={save} onClose={onClose}>
       <NumberField

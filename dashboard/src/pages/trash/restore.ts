@@ -7,7 +7,10 @@ export type Entry = Schema<"TrashEntryView">;
 type EntryKey = Pick<Entry, "id" | "project">;
 
 /** The parameters that select an entry. */
-export const entryParams = ({ id, project }: EntryKey) => ({ path: { entry: id }, query: { project } });
+export const entryParams = ({ id, project }: EntryKey) => ({
+  path: { entry: id },
+  query: { project },
+});
 
 /** Requests the restore of an entry, and shows its warnings. */
 export async function restoreEntry(entry: EntryKey, body: Schema<"RestoreTrashEntry">) {
@@ -18,7 +21,9 @@ export async function restoreEntry(entry: EntryKey, body: Schema<"RestoreTrashEn
 
 /** Shows a notification with an Undo button, if a deletion has left the entry `id`. */
 export async function offerUndo({ id, project, name }: EntryKey & { name: string }, start = false) {
-  const listed = await unwrap(api.GET("/api/v1/trash", { params: { query: { project, name } } })).catch(() => undefined);
+  const listed = await unwrap(
+    api.GET("/api/v1/trash", { params: { query: { project, name } } }),
+  ).catch(() => undefined);
   if (!listed?.items.some((it) => it.id === id)) return;
   toast(`Moved ${name} to the trash`, "ok", () =>
     restoreEntry({ id, project }, { start }).catch((error) => toast(errorText(error), "danger")),

@@ -5,7 +5,16 @@ import type { ReactNode } from "react";
 import { type Schema, useApi, useList, usePermissions } from "~/api";
 import * as bounds from "~/api/bounds";
 import { formatBytes } from "~/lib/format";
-import { Button, Card, CheckboxField, ListField, NumberField, SelectField, SizeField, TextField } from "~/ui";
+import {
+  Button,
+  Card,
+  CheckboxField,
+  ListField,
+  NumberField,
+  SelectField,
+  SizeField,
+  TextField,
+} from "~/ui";
 import { Binding, type SpecProps } from "./binding";
 
 interface DeviceListProps<Device> {

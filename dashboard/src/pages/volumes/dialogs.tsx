@@ -1,10 +1,10 @@
 // Dialogs that create, grow, move and delete volumes.
 
-import { offerUndo } from "~/pages/trash/restore";
 import { useState } from "react";
 import { api, type Schema, unwrap, useList, usePermissions, useProject } from "~/api";
 import { watchOperation } from "~/api/live/operations";
 import { formatBytes } from "~/lib/format";
+import { offerUndo } from "~/pages/trash/restore";
 import { ConfirmDialog, FormDialog, ProjectField, SelectField, SizeField, TextField } from "~/ui";
 
 type Props = { volume: Schema<"VolumeView">; onClose: () => void };
@@ -124,7 +124,10 @@ export function MoveVolumeDialog({ volume, onClose }: Props) {
 
 /** Deletes a volume after the user has typed its name. */
 export function DeleteVolumeDialog({ volume, onClose }: Props) {
-  const remove = () => unwrap(api.DELETE("/api/v1/volumes/{volume}", { params: target(volume) })).then(() => offerUndo(volume));
+  const remove = () =>
+    unwrap(api.DELETE("/api/v1/volumes/{volume}", { params: target(volume) })).then(() =>
+      offerUndo(volume),
+    );
   return (
     <ConfirmDialog
       title={`Delete volume ${volume.name}`}

@@ -1,10 +1,10 @@
 // Dialogs that rename, clone, export, repin or delete a VM.
 
-import { offerUndo } from "~/pages/trash/restore";
 import { useState } from "react";
 import { useNavigate, useParams } from "react-router";
 import { api, unwrap, withRefreshPaused } from "~/api";
 import { paths } from "~/lib/paths";
+import { offerUndo } from "~/pages/trash/restore";
 import {
   CheckboxField,
   Command,
@@ -161,7 +161,8 @@ export function DeleteDialog({ vm, onClose }: VmDialogProps) {
     >
       <p>
         This deletes the VM from project {vm.project}
-        {keepDisks ? "" : ", with its disks and snapshots"}. It can be brought back only while it is in the trash.
+        {keepDisks ? "" : ", with its disks and snapshots"}. It can be brought back only while it is
+        in the trash.
       </p>
       <CheckboxField
         label="Keep the disks as volumes"
