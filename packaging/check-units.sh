@@ -31,3 +31,5 @@ check 1.5 novacron-fencer.service
 check 9.0 novacron-updater.service
 # Can configure the network, and start and signal dnsmasq as another user.
 check 2.8 novacron-network.service
+# Runs QEMU as a temporary user, with access to /dev/kvm and to no network.
+check 1.2 novacron-files@.service

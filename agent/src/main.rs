@@ -65,7 +65,7 @@ enum Command {
     /// Inspect the agent's configuration
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Read a guest's file system in a sandbox (internal to single-file restore)
+    /// Read a guest's file system in a VM (internal to single-file restore)
     #[command(hide = true)]
     ReadGuestFiles,
 }

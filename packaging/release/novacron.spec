@@ -14,7 +14,7 @@ Command-line client for managing NovaCron clusters and their virtual machines.
 %package agent
 Summary: The NovaCron host daemon
 Requires: conntrack-tools, dnsmasq, iproute, nftables, qemu-img, systemd
-Recommends: libvirt-daemon-kvm, novacron, swtpm-tools
+Recommends: libguestfs, libvirt-daemon-kvm, novacron, swtpm-tools
 
 %description agent
 Runs on every hypervisor host and manages its VMs through libvirt.
@@ -90,6 +90,8 @@ systemd-tmpfiles --create novacron-controlplane.conf || :
 /usr/bin/novacron-agent
 /usr/lib/systemd/system/novacron-agent.service
 /usr/lib/systemd/system/novacron-fencer.service
+/usr/lib/systemd/system/novacron-files.socket
+/usr/lib/systemd/system/novacron-files@.service
 /usr/lib/systemd/system/novacron-network.service
 /usr/lib/sysctl.d/10-novacron-agent.conf
 /usr/lib/tmpfiles.d/novacron-agent.conf

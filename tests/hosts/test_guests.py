@@ -75,6 +75,7 @@ def test_backups_restore_disks_and_files(fleet):
     assert incremental["statistics"]["read"] < full["statistics"]["read"]
     fleet.cli("vm stop shop")
     stopped = fleet.back_up("shop")
+    wait_for("the reader's VM", lambda: fleet.cli(f"backup files {stopped['name']} /root"))
     fleet.cli(f"backup extract {stopped['name']} /root/whole/data {fleet.work}/data")
     assert run(f"md5sum {fleet.work}/data").split()[0] == new.split()[0]
 

@@ -7,7 +7,6 @@ mod context;
 mod image;
 mod job;
 mod live;
-mod server;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

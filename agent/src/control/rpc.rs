@@ -28,6 +28,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use self::serial::SerialConsoles;
+use crate::backup::files::OpenDisks;
 use crate::blocking;
 use crate::disk::StorageError;
 use crate::hypervisor::HypervisorError;
@@ -50,6 +51,7 @@ pub struct RpcHandler {
     slow_calls: Arc<Semaphore>,
     exports: Arc<Semaphore>,
     file_readers: Arc<Semaphore>,
+    open_disks: OpenDisks,
     maintenance: StepServer,
     upgrades: UpgradeHandler,
 }
@@ -95,6 +97,7 @@ impl RpcHandler {
             slow_calls,
             exports,
             file_readers: Arc::new(Semaphore::new(backup_files::FILE_READERS_MAX)),
+            open_disks: OpenDisks::default(),
             maintenance: StepServer::default(),
             upgrades: UpgradeHandler::new(UpgradeComponent::Agent, novacron_daemon::version()),
         }

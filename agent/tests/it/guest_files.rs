@@ -1,19 +1,19 @@
-//! Reads disks that the file systems' own tools have made, through the sandboxed worker.
+//! Reads disks that the file systems' own tools have made, in the worker's VM.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Seek};
+use std::cell::RefCell;
+use std::fs;
 use std::process::Command;
 
-use novacron_guest_files::{FileError, FileOutput};
+use novacron_guest_files::{FileError, FileOutput, FileReader};
 use novacron_protocol::backup::files::{FileAction, FileListing, FileQuery, FileReply};
 use tempfile::TempDir;
 
 /// A directory with the raw disk `disk` and the file `data`, which spans several blocks.
-struct TestDisk(TempDir);
+struct TestDisk(TempDir, RefCell<Option<FileReader>>);
 
 impl TestDisk {
     fn build(script: &str) -> Self {
-        let disk = Self(tempfile::tempdir().unwrap());
+        let disk = Self(tempfile::tempdir().unwrap(), RefCell::default());
         disk.shell(&format!("seq 30000 >data\n{script}"));
         disk
     }
@@ -30,16 +30,35 @@ impl TestDisk {
         fs::read(self.0.path().join(name)).unwrap()
     }
 
-    fn open(&self) -> File {
-        File::open(self.0.path().join("disk")).unwrap()
+    fn start_reader(&self) -> FileReader {
+        let appliance =
+            self.shell(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/scripts/lab/appliance.sh"));
+        let mut worker = Command::new(env!("CARGO_BIN_EXE_novacron-agent"));
+        worker.arg("read-guest-files").env("LIBGUESTFS_PATH", appliance.trim());
+        FileReader::spawn(worker, self.0.path().join("disk").to_str().unwrap()).unwrap()
+    }
+
+    fn query(&self, path: &str, action: FileAction) -> Result<(FileReply, Vec<u8>), FileError> {
+        let mut reader =
+            self.1.take().filter(FileReader::is_usable).unwrap_or_else(|| self.start_reader());
+        let (mut reply, mut content) = (None, Vec::new());
+        let result = reader.query(&FileQuery { path: path.into(), action }, |output| {
+            match output {
+                FileOutput::Reply(received) => reply = Some(received),
+                FileOutput::Content(bytes) => content.extend(bytes),
+            }
+            true
+        });
+        self.1.replace(Some(reader));
+        result.map(|()| (reply.unwrap(), content))
     }
 
     fn read(&self, path: &str) -> Result<Vec<u8>, FileError> {
-        query(self.open(), path, FileAction::Read).map(|(_, content)| content)
+        self.query(path, FileAction::Read).map(|(_, content)| content)
     }
 
     fn page(&self, path: &str, offset: u32) -> FileListing {
-        match query(self.open(), path, FileAction::List { offset }).unwrap().0 {
+        match self.query(path, FileAction::List { offset }).unwrap().0 {
             FileReply::Listing(listing) => listing,
             other => panic!("{other:?}"),
         }
@@ -53,133 +72,152 @@ impl TestDisk {
     /// Extracts a directory with `tar` into `out`.
     fn extract(&self, path: &str) {
         fs::write(self.0.path().join("out.tar"), self.read(path).unwrap()).unwrap();
-        self.shell("mkdir out; tar xpf out.tar -C out");
+        self.shell("rm -rf out; mkdir out; tar xpf out.tar -C out");
     }
 }
 
-fn query(
-    disk: impl Read + Seek,
-    path: &str,
-    action: FileAction,
-) -> Result<(FileReply, Vec<u8>), FileError> {
-    let mut worker = Command::new(env!("CARGO_BIN_EXE_novacron-agent"));
-    worker.arg("read-guest-files");
-    let (mut reply, mut content) = (None, Vec::new());
-    novacron_guest_files::query(worker, disk, FileQuery { path: path.into(), action }, |output| {
-        match output {
-            FileOutput::Reply(received) => reply = Some(received),
-            FileOutput::Content(bytes) => content.extend(bytes),
-        }
-        true
-    })?;
-    Ok((reply.unwrap(), content))
+/// A script that makes the file system `fs` in its own directory, and a check of that volume.
+type VolumeCase = (&'static str, fn(&TestDisk, &str));
+
+const EXT4_NAMES_AND_MODES: VolumeCase = (
+    r#"mkdir -p in/etc/empty; cd in/etc
+    cp ../../data .; chmod 640 data; touch -d @1700000000 data
+    echo a >"$(printf 'caf\351')"; echo b >"$(printf %0200d 1)"; truncate -s 99k sparse
+    ln -s /a//b/./c link; ln -s "$(printf %0200d 2)" long-link; mkfifo pipe; cd ../..
+    mke2fs -t ext4 -d in fs 4M; rm in/etc/pipe"#,
+    |disk, part| {
+        disk.extract(&format!("{part}/etc"));
+        disk.shell(&format!(
+            "diff -r --no-dereference {part}/in/etc out/etc; grep etc/pipe out/NOT-RESTORED.txt"
+        ));
+        assert_eq!(disk.shell("stat -c '%a %Y' out/etc/data"), "640 1700000000\n");
+        assert_eq!(disk.read(&format!("{part}/etc/caf\u{fffd}")).unwrap(), b"a\n");
+        assert_eq!(disk.read(&format!("{part}/../x")), Err(FileError::NotFound("..".to_owned())));
+        let error = disk.read(&format!("{part}/etc/link")).unwrap_err();
+        assert_eq!(error.to_string(), "link is a symbolic link to /a//b/./c");
+    },
+);
+
+const LARGE_DIRECTORY: VolumeCase =
+    ("mkdir -p in/d; (cd in/d; touch $(seq 100 300)); mke2fs -d in fs 4M", |disk, part| {
+        let [first, last] = [0, 200].map(|offset| disk.page(&format!("{part}/d"), offset));
+        assert_eq!((first.items.len(), first.total), (200, 201));
+        assert_eq!((last.items[0].name.as_str(), last.items.len()), ("300", 1));
+    });
+
+const EXT4_PREALLOCATED: VolumeCase = (
+    "mkdir in; truncate -s 64k in/data; cat data >>in/data; cp in/data .
+    yes old | head -c 4M >fs; mke2fs -t ext4 -b 4096 -E nodiscard -d in fs
+    debugfs -wR 'fallocate data 0 15' fs; debugfs -R 'extents data' fs | grep Uninit",
+    data_is_equal,
+);
+
+const EXT4_WITH_JOURNAL_TO_REPLAY: VolumeCase = (
+    r#"mkdir in; cp data in; mke2fs -t ext4 -O ^64bit,^metadata_csum -b 4096 -d in fs 16M
+    yes new | head -c 4096 >block; dd if=block of=data conv=notrunc
+    printf 'jo\njw -b %s block\njc\n' "$(debugfs -R 'bmap data 0' fs)" | debugfs -wf - fs"#,
+    data_is_equal,
+);
+
+const NTFS_BEYOND_VALID_DATA: VolumeCase = (
+    "yes old | head -c 4M >fs; mkntfs -FQ fs; ntfscp fs data data
+    ntfsfallocate -l 409600 fs data; truncate -s 409600 data",
+    data_is_equal,
+);
+
+/// The file has so many extents that they need an attribute list.
+const NTFS_FRAGMENTED: VolumeCase = (
+    "truncate -s 16M fs; mkntfs -FQ -c 4096 fs; touch empty; ntfscp fs empty data
+    for at in $(seq 0 8192 1600000); do ntfsfallocate -o $at -l 4096 fs data; done >/dev/null 2>&1
+    seq 250000 >data; ntfscp fs data data; ntfsinfo -F data fs | grep ATTRIBUTE_LIST",
+    data_is_equal,
+);
+
+const NTFS_COMPRESSED: VolumeCase =
+    ("truncate -s 4M fs; mkntfs -FQC fs; ntfscp fs data data", data_is_equal);
+
+const BTRFS: VolumeCase =
+    ("mkdir in; cp data in; truncate -s 128M fs; mkfs.btrfs --rootdir in fs", data_is_equal);
+
+const XFS: VolumeCase = (
+    r"printf 'none\n0 0\nd--755 0 0\netc d--755 0 0\n' >proto
+    printf 'data -u-750 7 7 data\nlink l--777 0 0 data\n$\n$\n' >>proto
+    truncate -s 300M fs; mkfs.xfs -p proto fs",
+    |disk, part| {
+        assert_eq!(disk.list(&format!("{part}/etc")), ["data file", "link symlink data"]);
+        disk.extract(part);
+        disk.shell(
+            "cmp data out/*/etc/link; tar tvf out.tar --numeric-owner | grep 'rwsr-x--- 7/7'",
+        );
+    },
+);
+
+const FAT: VolumeCase = (
+    "truncate -s 2M fs; mformat -i fs -T 4096; mmd -i fs ::EFI
+    touch -d @1700000000 data; TZ=UTC mcopy -mi fs data '::EFI/Long name.txt'",
+    |disk, part| {
+        assert_eq!(disk.page(&format!("{part}/EFI"), 0).items[0].modified_s, Some(1_700_000_000));
+        assert!(disk.read(&format!("{part}/EFI/Long name.txt")).unwrap() == disk.file("data"));
+    },
+);
+
+const UNKNOWN: VolumeCase = ("yes | head -c 1M >fs", |disk, part| {
+    assert_eq!(disk.read(part).unwrap_err().to_string(), "no known file system");
+});
+
+const TRUNCATED: VolumeCase =
+    ("mkdir in; cp data in; mke2fs -t ext4 -d in fs 4M; truncate -s 2M fs", is_damaged);
+
+/// Linux skips the damaged block, and lists the directory's other entries without an error.
+const DAMAGED_DIRECTORY: VolumeCase = (
+    "mkdir -p in/data; (cd in/data; touch $(seq 1000 1200)); mke2fs -t ext4 -b 1024 -O ^dir_index -d in fs 4M
+    debugfs -wR 'zap_block -f data -o 8 -l 1 -p 65 1' fs",
+    is_damaged,
+);
+
+fn data_is_equal(disk: &TestDisk, part: &str) {
+    let path = format!("{part}/data");
+    assert!(disk.read(&path).unwrap() == disk.file(&path), "{path} differs");
 }
 
-#[test]
-fn ext4_directory_is_archived_with_links_modes_and_unusual_names() {
-    let disk = TestDisk::build(
-        r#"mkdir -p in/etc/empty; cd in/etc
-        cp ../../data .; chmod 640 data; touch -d @1700000000 data
-        echo a >"$(printf 'caf\351')"; echo b >"$(printf %0200d 1)"; truncate -s 99k sparse
-        ln -s /a//b/./c link; ln -s "$(printf %0200d 2)" long-link; mkfifo pipe; cd ../..
-        truncate -s 8M disk; printf 'disk1: size=1M\ndisk15: size=4M' | sfdisk -X gpt --no-tell-kernel disk
-        mke2fs -t ext4 -d in -E offset=2097152 disk 4M; rm in/etc/pipe"#,
-    );
-    assert_eq!(disk.list("/"), ["part1 unreadable no known file system", "part15 volume ext2/3/4"]);
-    disk.extract("part15/etc");
-    disk.shell("diff -r --no-dereference in/etc out/etc; grep etc/pipe out/NOT-RESTORED.txt");
-    assert_eq!(disk.shell("stat -c '%a %Y' out/etc/data"), "640 1700000000\n");
-    assert_eq!(disk.read("part15/etc/caf\u{fffd}").unwrap(), b"a\n");
-    assert_eq!(disk.read("part15/../x"), Err(FileError::NotFound("..".to_owned())));
-    let error = disk.read("part15/etc/link").unwrap_err();
-    assert_eq!(error.to_string(), "link is a symbolic link to /a//b/./c");
+fn is_damaged(disk: &TestDisk, part: &str) {
+    let error = disk.read(&format!("{part}/data")).map(drop).unwrap_err();
+    assert!(error.to_string().contains("is damaged"), "{error}");
 }
 
+/// The cases are the logical partitions of one disk, because each disk costs a boot.
 #[test]
-fn preallocated_ext4_blocks_read_as_zeros() {
-    let disk = TestDisk::build(
-        "mkdir in; truncate -s 64k in/db; cat data >>in/db
-        yes old | head -c 4M >disk; mke2fs -t ext4 -b 4096 -E nodiscard -d in disk
-        debugfs -wR 'fallocate db 0 15' disk; debugfs -R 'extents db' disk | grep Uninit",
-    );
-    assert!(disk.read("whole/db").unwrap() == disk.file("in/db"));
-}
-
-#[test]
-fn large_directory_is_listed_in_pages() {
-    let disk =
-        TestDisk::build("mkdir -p in/d; (cd in/d; touch $(seq 100 300)); mke2fs -d in disk 4M");
-    let (first, last) = (disk.page("whole/d", 0), disk.page("whole/d", 200));
-    assert_eq!((first.items.len(), first.total), (200, 201));
-    assert_eq!((last.items[0].name.as_str(), last.items.len()), ("300", 1));
-}
-
-#[test]
-fn fat_is_read_from_a_logical_partition() {
-    let disk = TestDisk::build(
-        r"truncate -s 8M disk; printf '2048,,E\n4096,4096,c' | sfdisk --no-tell-kernel disk
-        mformat -i disk@@2M -T 4096; mmd -i disk@@2M ::EFI
-        touch -d @1700000000 data; TZ=UTC mcopy -mi disk@@2M data '::EFI/Long name.txt'",
-    );
-    assert_eq!(disk.list(""), ["part5 volume FAT"]);
-    assert_eq!(disk.page("part5/EFI", 0).items[0].modified_s, Some(1_700_000_000));
-    assert!(disk.read("part5/EFI/Long name.txt").unwrap() == disk.file("data"));
-}
-
-#[test]
-fn ntfs_file_has_zeros_after_its_valid_data() {
-    let disk = TestDisk::build(
-        "yes old | head -c 4M >disk; mkntfs -FQ disk; ntfscp disk data db
-        ntfsfallocate -l 409600 disk db; truncate -s 409600 data
-        echo small >small; ntfscp disk small small",
-    );
-    assert_eq!(disk.list("whole"), ["db file", "small file"]);
-    assert!(disk.read("whole/db").unwrap() == disk.file("data"));
-    assert_eq!(disk.read("whole/small").unwrap(), b"small\n");
-}
-
-#[test]
-fn compressed_ntfs_file_is_refused() {
-    let disk = TestDisk::build("truncate -s 4M disk; mkntfs -FQC disk; ntfscp disk data data");
-    assert!(disk.read("whole/data").unwrap_err().to_string().contains("compressed"));
-}
-
-#[test]
-fn xfs_volume_is_archived() {
-    let disk = TestDisk::build(
-        r"printf 'none\n0 0\nd--755 0 0\netc d--755 0 0\n' >proto
-        printf 'data -u-750 7 7 data\nlink l--777 0 0 data\n$\n$\n' >>proto
-        truncate -s 300M disk; mkfs.xfs -p proto disk",
-    );
-    assert_eq!(disk.list("whole/etc"), ["data file", "link symlink data"]);
-    disk.extract("whole");
-    assert_eq!(disk.shell("cmp data out/whole/etc/link; stat -c %a out/whole/etc/data"), "750\n");
-}
-
-#[test]
-fn disk_error_is_not_mistaken_for_an_unknown_file_system() {
-    struct Failing;
-    impl Read for Failing {
-        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-            Err(io::Error::other("a pack is missing"))
-        }
+fn file_systems_read_as_in_linux_or_fail() {
+    let cases = [
+        EXT4_NAMES_AND_MODES,
+        LARGE_DIRECTORY,
+        EXT4_PREALLOCATED,
+        EXT4_WITH_JOURNAL_TO_REPLAY,
+        NTFS_BEYOND_VALID_DATA,
+        NTFS_FRAGMENTED,
+        NTFS_COMPRESSED,
+        BTRFS,
+        XFS,
+        FAT,
+        UNKNOWN,
+        TRUNCATED,
+        DAMAGED_DIRECTORY,
+    ];
+    let disk = TestDisk::build("truncate -s 8G disk; echo 1M,,E >table");
+    for (number, (script, _)) in (5..).zip(cases) {
+        let start_mib = number * 400;
+        disk.shell(&format!(
+            "mkdir part{number}; cd part{number}; cp ../data .; {script}
+            echo {start_mib}M,$(($(wc -c <fs) / 512)) >>../table
+            dd if=fs of=../disk bs=1M seek={start_mib} conv=notrunc,sparse"
+        ));
     }
-    impl Seek for Failing {
-        fn seek(&mut self, _: io::SeekFrom) -> io::Result<u64> {
-            Ok(1 << 20)
-        }
+    let modified = disk.shell("sfdisk -q --no-tell-kernel disk <table; stat -c %y disk");
+    assert_eq!(disk.list("/").len(), cases.len());
+    for (number, (_, check)) in (5..).zip(cases) {
+        check(&disk, &format!("part{number}"));
     }
-    let result = query(Failing, "", FileAction::List { offset: 0 });
-    assert_eq!(result, Err(FileError::Disk("a pack is missing".to_owned())));
-}
-
-#[test]
-fn file_beyond_the_end_of_the_disk_is_an_error() {
-    let disk = TestDisk::build(
-        "mkdir in; cp data in; mke2fs -t ext4 -b 4096 -d in disk 4M
-        truncate -s $((4096 * $(debugfs -R 'bmap data 40' disk))) disk",
-    );
-    assert!(disk.read("whole/data").unwrap_err().to_string().contains("beyond the end"));
+    assert_eq!(disk.shell("stat -c %y disk"), modified);
 }
 
 mod integrations {
@@ -197,7 +235,7 @@ mod integrations {
             dd if=fs of=disk bs=1M count=4 seek=9 conv=notrunc
             dd if=fs of=disk bs=1M skip=4 seek=1 conv=notrunc"#,
         );
-        assert_eq!(disk.list(""), ["my--vg-root volume ext2/3/4"]);
+        assert_eq!(disk.list(""), ["my--vg-root volume ext4"]);
         assert!(disk.read("my--vg-root/data").unwrap() == disk.file("in/data"));
     }
 }

@@ -15,7 +15,7 @@ test("a file is found in a backup and downloaded", { tag: "@long" }, async ({
   await fleet.cli("image delete archive");
   await page.goto("/backups");
   for (const link of [name, "root", "whole"])
-    await page.getByRole("link", { name: link, exact: true }).click();
+    await page.getByRole("link", { name: link, exact: true }).click({ timeout: 120_000 });
 
   const started = page.waitForEvent("download");
   await page.getByRole("button", { name: "Download syslinux.cfg" }).click();
@@ -25,7 +25,7 @@ test("a file is found in a backup and downloaded", { tag: "@long" }, async ({
   await expectAccessible(page);
 
   await page.getByRole("navigation", { name: "Path" }).getByRole("link", { name: "root" }).click();
-  await expect(page.getByRole("row", { name: "whole" })).toContainText("volume: FAT");
+  await expect(page.getByRole("row", { name: "whole" })).toContainText("volume: vfat");
   await page.goto("/backups");
   await fleet.cli(`backup delete ${name}`);
 });

@@ -8,13 +8,13 @@ use std::path::Path;
 use novacron_protocol::backup::files::{FILE_PATH_BYTES_MAX, FileKind};
 use tar::{Builder, EntryType, Header};
 
-use crate::node::{Children, Metadata, Node, read_exactly, sorted_children, unreadable};
+use crate::node::{Children, Metadata, Node, unreadable};
 
-/// The file at the top of the archive that lists omitted entries, if there are any.
+/// The file at the top of the archive that lists devices, pipes and sockets, if there are any.
 const OMISSIONS_FILE: &str = "NOT-RESTORED.txt";
 
 /// Archives `directory` under the name `name`.
-pub(crate) fn write(directory: &dyn Node, name: &str, output: impl Write) -> io::Result<()> {
+pub(crate) fn write(directory: &Node<'_>, name: &str, output: impl Write) -> io::Result<()> {
     let mut archive = TreeArchive { builder: Builder::new(output), omissions: Vec::new() };
     archive.append(directory, Path::new(name))?;
     let TreeArchive { mut builder, omissions } = archive;
@@ -32,16 +32,19 @@ struct TreeArchive<W: Write> {
 }
 
 impl<W: Write> TreeArchive<W> {
-    fn append(&mut self, node: &dyn Node, path: &Path) -> io::Result<()> {
+    fn append(&mut self, node: &Node<'_>, path: &Path) -> io::Result<()> {
         let (metadata, children) = match inspect(node, path) {
             Ok(found) => found,
-            Err(error) => return writeln!(self.omissions, "{path:?}: {error}"),
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                return writeln!(self.omissions, "{path:?}: {error}");
+            }
+            Err(error) => return Err(unreadable(format!("{}: {error}", path.display()))),
         };
         let mut header = header(&metadata);
         match metadata.kind {
-            FileKind::File => read_exactly(node, metadata.size_bytes, &mut |content| {
-                self.builder.append_data(&mut header, path, content)
-            }),
+            FileKind::File => {
+                self.builder.append_data(&mut header, path, node.open(metadata.size_bytes)?)
+            }
             // `append_link` would normalize a target that is short enough for the header.
             FileKind::Symlink if header.set_link_name_literal(&metadata.detail).is_err() => {
                 self.builder.append_link(&mut header, path, OsStr::from_bytes(&metadata.detail))
@@ -52,24 +55,26 @@ impl<W: Write> TreeArchive<W> {
         let mut previous = Vec::new();
         for (name, child) in children {
             // Such names could make an extracting program write through a symbolic link.
-            if name == previous || name.contains(&b'/') || name.contains(&0) {
-                writeln!(self.omissions, "{path:?}: an entry has an invalid or repeated name")?;
-            } else {
-                self.append(&*child, &path.join(OsStr::from_bytes(&name)))?;
+            if name == previous || name.contains(&b'/') {
+                return Err(unreadable(format!(
+                    "{} has an invalid or repeated name",
+                    path.display()
+                )));
             }
+            self.append(&child, &path.join(OsStr::from_bytes(&name)))?;
             previous = name;
         }
         Ok(())
     }
 }
 
-fn inspect(node: &dyn Node, path: &Path) -> io::Result<(Metadata, Children)> {
+fn inspect<'a>(node: &Node<'a>, path: &Path) -> io::Result<(Metadata, Children<'a>)> {
     // This also ends a cycle of directories.
     if path.as_os_str().len() > FILE_PATH_BYTES_MAX {
         return Err(unreadable("the path is too long"));
     }
     let metadata = node.metadata()?;
-    let children = if metadata.kind.has_children() { sorted_children(node)? } else { Vec::new() };
+    let children = if metadata.kind.has_children() { node.children()? } else { Vec::new() };
     Ok((metadata, children))
 }
 

@@ -1,18 +1,17 @@
-//! Lists and reads the files on a guest's disk without mounting it.
+//! Lists and reads the files on a guest's disk.
 //!
-//! A guest controls every byte of its disk, so the parsers run in a worker process that can only
-//! talk to its parent. The parent calls [`query`] and serves the worker's disk reads; the worker
-//! calls [`run_worker`]. Keys and credentials never reach the worker.
+//! A guest controls every byte of its disk, and only Linux itself reads all states of its file
+//! systems correctly. A worker process therefore mounts the disk in a throwaway VM without a network,
+//! through libguestfs. The agent talks to the worker with a [`FileReader`], and the worker calls
+//! [`run_worker`]. Keys and credentials never reach the worker.
 
 mod archive;
-mod formats;
+mod guestfs;
 mod message;
 mod node;
-mod region;
-mod sandbox;
-mod supervisor;
+mod reader;
 mod worker;
 
 pub use message::{FileError, WorkerMessage};
-pub use supervisor::{FileOutput, query};
+pub use reader::{FileOutput, FileReader};
 pub use worker::run_worker;

@@ -1,11 +1,13 @@
-//! Messages between the worker and its parent, in bincode.
+//! Messages between the worker and its client, in bincode.
+//!
+//! The client sends the name by which QEMU opens the raw disk, and then one query at a time.
 
 use std::io::{self, Read, Write};
 
 use bincode::{Decode, Encode};
-use novacron_protocol::backup::files::{FileQuery, FileReply};
+use novacron_protocol::backup::files::FileReply;
 
-/// The unit in which the worker reads the disk and sends content.
+/// The unit in which the worker sends content.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 const MESSAGE_BYTES_MAX: usize = 512 << 10;
 
@@ -14,9 +16,12 @@ const MESSAGE_BYTES_MAX: usize = 512 << 10;
 pub enum FileError {
     #[error("{0} does not exist in the backup")]
     NotFound(String),
-    /// The file system is damaged or uses an unsupported feature, or the path has the wrong type.
+    /// Linux cannot mount or read the path, or it has the wrong type.
     #[error("{0}")]
     Unreadable(String),
+    /// The kernel has logged this line about the file system.
+    #[error("the file system is damaged: {0}")]
+    Damaged(String),
     #[error("cannot read the disk: {0}")]
     Disk(String),
     #[error("the file system reader failed: {0}")]
@@ -31,20 +36,9 @@ impl From<io::Error> for FileError {
     }
 }
 
-/// The parent's only message. After it, the parent sends the blocks that the worker asks for.
-#[derive(Debug, Encode, Decode)]
-pub(crate) struct WorkerTask {
-    pub(crate) disk_bytes: u64,
-    pub(crate) query: FileQuery,
-}
-
-/// A message from the worker, which the parent does not trust.
+/// A message from the worker, which the client does not trust.
 #[derive(Debug, Encode, Decode)]
 pub enum WorkerMessage {
-    /// Asks for the 64 KiB at a byte offset, padded with zeros at the end of the disk.
-    ReadBlock {
-        offset: u64,
-    },
     Reply(FileReply),
     Content(Vec<u8>),
     Finished(Result<(), FileError>),

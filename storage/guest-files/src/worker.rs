@@ -1,43 +1,67 @@
-//! The sandboxed process, which answers one query.
+//! The process that runs the VM for one disk, and answers queries until its client leaves.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::ffi::CString;
 use std::io::{self, BufWriter, Read as _, Write};
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use novacron_protocol::backup::files::{
-    FILES_PER_PAGE_MAX, FileAction, FileEntry, FileKind, FileListing, FileReply,
+    FILES_PER_PAGE_MAX, FileAction, FileEntry, FileKind, FileListing, FileQuery, FileReply,
 };
+use rustix::process::{Signal, getpid, kill_process};
 
-use crate::formats::DiskNode;
-use crate::message::{self, BLOCK_BYTES, FileError, WorkerMessage, WorkerTask};
-use crate::node::{Metadata, Node, read_exactly, sorted_children};
-use crate::region::Region;
-use crate::{archive, sandbox};
+use crate::archive;
+use crate::guestfs::Appliance;
+use crate::message::{self, BLOCK_BYTES, FileError, WorkerMessage};
+use crate::node::{Disk, Metadata, Node};
 
-/// 16 MiB. The parsers read the same metadata many times, in small pieces.
-const CACHED_BLOCKS_MAX: usize = 256;
 const DETAIL_BYTES_MAX: usize = 256;
+/// Time for an orderly exit after the client has left. A damaged file system can hang the VM.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Confines this process, which must have one thread, and answers the query of its parent.
+/// Answers the queries of the [`FileReader`](crate::FileReader) on the standard streams.
 ///
 /// # Errors
-/// If the standard streams are not connected to a caller of [`query`](crate::query).
+/// If there is no such client, or no temporary directory.
 pub fn run_worker() -> io::Result<()> {
-    let task = message::receive(&mut io::stdin())?;
-    let confined = sandbox::confine()
-        .map_err(|error| FileError::Worker(format!("cannot enter the sandbox: {error}")));
-    send(&WorkerMessage::Finished(confined.and_then(|()| answer(task))))?;
-    // Wait to be killed. The exit handlers of shared libraries would violate the seccomp filter.
-    io::stdin().read(&mut [0]).map(drop)
+    let source: String = message::receive(&mut io::stdin())?;
+    let (queries_tx, queries_rx) = mpsc::channel::<FileQuery>();
+    thread::Builder::new().spawn(move || {
+        while message::receive(&mut io::stdin()).is_ok_and(|query| queries_tx.send(query).is_ok()) {
+        }
+        drop(queries_tx);
+        thread::sleep(EXIT_TIMEOUT);
+        // The exit handler of libguestfs would wait for the VM. Its recovery process kills QEMU.
+        kill_process(getpid(), Signal::KILL)
+    })?;
+    let scratch = tempfile::tempdir()?;
+    let disk = open(source, scratch.path()).map_err(|error| FileError::Worker(error.to_string()));
+    for query in queries_rx {
+        let result = disk.as_ref().map_err(FileError::clone).and_then(|disk| {
+            // A file that seems absent or unreadable may be a sign of damage.
+            answer(disk, &query).or_else(|error| disk.check().and(Err(error)))
+        });
+        // A client that has left needs no result.
+        let _ = send(&WorkerMessage::Finished(result));
+    }
+    Ok(())
 }
 
-fn answer(WorkerTask { disk_bytes, query }: WorkerTask) -> Result<(), FileError> {
-    let mut node: Box<dyn Node> = Box::new(DiskNode(parent_disk(disk_bytes)));
+fn open(source: String, scratch: &Path) -> io::Result<Disk> {
+    let overlay = CString::new(scratch.join("overlay.qcow2").into_os_string().into_vec())?;
+    Disk::scan(Appliance::launch(&CString::new(source)?, &overlay)?)
+}
+
+fn answer(disk: &Disk, query: &FileQuery) -> Result<(), FileError> {
+    let reply = |reply| disk.check().and_then(|()| Ok(send(&WorkerMessage::Reply(reply))?));
+    let mut node = disk.root();
     let mut name = "disk";
     for next in query.path.split('/').filter(|part| !part.is_empty()) {
         require_directory(name, &node.metadata()?)?;
-        let mut children = sorted_children(&*node)?;
+        let mut children = node.children()?;
         children.retain(|(name, _)| String::from_utf8_lossy(name) == next);
         if children.len() > 1 {
             let reason = format!("several entries are shown as {next}; restore their directory");
@@ -51,22 +75,28 @@ fn answer(WorkerTask { disk_bytes, query }: WorkerTask) -> Result<(), FileError>
     match query.action {
         FileAction::List { offset } => {
             require_directory(name, &metadata)?;
-            send(&WorkerMessage::Reply(FileReply::Listing(list(&*node, offset as usize)?)))?;
+            return reply(FileReply::Listing(list(&node, offset as usize)?));
         }
         FileAction::Read if metadata.kind == FileKind::File => {
             let size_bytes = metadata.size_bytes;
-            send(&WorkerMessage::Reply(FileReply::File { size_bytes }))?;
-            read_exactly(&*node, size_bytes, &mut |file| io::copy(file, &mut output).map(drop))?;
+            reply(FileReply::File { size_bytes })?;
+            let (mut file, mut last) = (node.open(size_bytes)?, Vec::new());
+            io::copy(&mut (&mut file).take(size_bytes.saturating_sub(1)), &mut output)?;
+            // An HTTP client takes the last byte for success.
+            file.read_to_end(&mut last)?;
+            disk.check()?;
+            output.write_all(&last)?;
         }
         FileAction::Read => {
             require_directory(name, &metadata)?;
-            // Report an unreadable directory as an error rather than as an omission.
+            // A client learns the cause of an error only before the content begins.
             node.children()?;
-            send(&WorkerMessage::Reply(FileReply::Archive))?;
-            archive::write(&*node, name, &mut output)?;
+            reply(FileReply::Archive)?;
+            archive::write(&node, name, &mut output)?;
         }
     }
-    Ok(output.flush()?)
+    output.flush()?;
+    disk.check()
 }
 
 fn require_directory(name: &str, metadata: &Metadata) -> Result<(), FileError> {
@@ -77,8 +107,8 @@ fn require_directory(name: &str, metadata: &Metadata) -> Result<(), FileError> {
     }))
 }
 
-fn list(directory: &dyn Node, offset: usize) -> io::Result<FileListing> {
-    let children = sorted_children(directory)?;
+fn list(directory: &Node<'_>, offset: usize) -> io::Result<FileListing> {
+    let children = directory.children()?;
     let items = children.iter().skip(offset).take(FILES_PER_PAGE_MAX).map(|(name, node)| {
         let metadata = node.metadata().unwrap_or_else(|error| Metadata {
             detail: error.to_string().into(),
@@ -97,31 +127,6 @@ fn list(directory: &dyn Node, offset: usize) -> io::Result<FileListing> {
 
 fn detail(Metadata { detail, .. }: &Metadata) -> String {
     String::from_utf8_lossy(&detail[..detail.len().min(DETAIL_BYTES_MAX)]).into_owned()
-}
-
-/// Returns the disk that the parent serves.
-fn parent_disk(size_bytes: u64) -> Region {
-    let cache = RefCell::new(BTreeMap::new());
-    Region::new(size_bytes, move |mut offset, mut buffer| {
-        let mut cache = cache.borrow_mut();
-        while !buffer.is_empty() {
-            if cache.len() > CACHED_BLOCKS_MAX {
-                cache.clear();
-            }
-            let within = offset % BLOCK_BYTES as u64;
-            let block = match cache.entry(offset - within) {
-                Entry::Occupied(cached) => cached.into_mut(),
-                Entry::Vacant(missing) => {
-                    send(&WorkerMessage::ReadBlock { offset: *missing.key() })?;
-                    let mut block = vec![0; BLOCK_BYTES];
-                    io::stdin().read_exact(&mut block)?;
-                    missing.insert(block)
-                }
-            };
-            offset += buffer.write(&block[within as usize..])? as u64;
-        }
-        Ok(())
-    })
 }
 
 fn send(message: &WorkerMessage) -> io::Result<()> {

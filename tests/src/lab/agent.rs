@@ -58,7 +58,12 @@ impl Host {
             argv.extend(run.map(|part| part.to_string_lossy().into_owned()));
             anyhow::Ok(Daemon::new(&host_name(number), argv, &dir.join(log)))
         };
-        let (agent, network) = (daemon("run", "agent.log")?, daemon("network", "network.log")?);
+        let (mut agent, network) = (daemon("run", "agent.log")?, daemon("network", "network.log")?);
+        if hypervisor.0 == Driver::Qemu {
+            let script = super::binaries::workspace().join("tests/scripts/lab/appliance.sh");
+            let appliance = process::output(&mut std::process::Command::new(script))?;
+            agent.set_env("LIBGUESTFS_PATH", appliance.trim());
+        }
         let binary = binaries.agent.clone();
         Ok(Self { number, space, libvirtd: None, agent, network, binary, config, data })
     }

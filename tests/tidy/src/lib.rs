@@ -115,7 +115,7 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
     found.into_iter().filter(|v| !own.iter().any(|own| line(v.line).contains(own))).collect()
 }
 
-/// Finds `unsafe` code outside the modules that may use it: libvirt and libnbd calls, malloc
+/// Finds `unsafe` code outside the modules that may use it: libvirt, libnbd and libguestfs calls, malloc
 /// tuning, and the ioctls of the watchdog and the TUN device.
 pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     let may = [
@@ -124,11 +124,12 @@ pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
         "agent/src/hypervisor/libvirt",
         "agent/src/fencing/daemon/watchdog.rs",
         "bench/emulator/src/tun.rs",
+        "storage/guest-files/src/guestfs.rs",
     ];
     if may.iter().any(|module| path.starts_with(module)) {
         return Vec::new();
     }
-    const RULE: &str = "only libvirt and libnbd calls, malloc tuning, the watchdog and the TUN device may be unsafe";
+    const RULE: &str = "only libvirt, libnbd and libguestfs calls, malloc tuning, the watchdog and the TUN device may be unsafe";
     let code = code_of(text);
     words(path, &code, &[("unsafe {", RULE), ("unsafe fn", RULE), ("unsafe impl", RULE)])
 }

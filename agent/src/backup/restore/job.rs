@@ -15,7 +15,7 @@ use novacron_repository::{Manifest, Progress, Repository};
 use super::context::{JobContext, RestoreError, RestoreResult};
 use super::image::{self, DiskLayout, ImageWriter};
 use super::live::LiveRestore;
-use super::server;
+use crate::backup::server;
 use crate::disk::DiskLocation;
 use crate::disk::nbd::QemuNbd;
 use crate::storage::layout::{FirmwareState, RestoredDisk, VmFiles};

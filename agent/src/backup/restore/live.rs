@@ -17,7 +17,7 @@ use novacron_repository::{DiskReader, DiskSource as _};
 
 use super::context::{JobContext, RestoreError, RestoreResult};
 use super::image::{self, DiskLayout};
-use super::server::{self, DiskServer};
+use crate::backup::server::{self, DiskServer};
 use crate::disk::qemu_img;
 
 const POLL: Duration = Duration::from_millis(500);

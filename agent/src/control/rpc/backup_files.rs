@@ -2,7 +2,6 @@
 
 use std::io;
 use std::pin::Pin;
-use std::process::Command;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -11,17 +10,16 @@ use bytes::Bytes;
 use novacron_guest_files::{FileError, FileOutput};
 use novacron_protocol::backup::files::{BackupFileRequest, FileReply};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
-use novacron_repository::access;
-use novacron_repository::store::Throttle;
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::RpcHandler;
+use crate::backup::files::IDLE_TIMEOUT;
 use crate::blocking;
 
-/// Limit on concurrent requests, each of which has a thread and a process.
+/// Limit on concurrent requests, each of which has a thread.
 pub(super) const FILE_READERS_MAX: usize = 4;
 /// Parts of up to 64 KiB that may wait for the network.
 const QUEUED_PARTS_MAX: usize = 8;
@@ -40,13 +38,17 @@ impl RpcHandler {
         let Ok(permit) = Arc::clone(&self.file_readers).try_acquire_owned() else {
             return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
         };
+        let (disks, wanted) = (self.open_disks.clone(), request.clone());
+        let Some(slot) = blocking::run(move || disks.slot(&wanted)).await else {
+            return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
+        };
         let throttle = self.maintenance.throttle();
         let (parts_tx, mut parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
         let runtime = Handle::current();
-        tokio::spawn(blocking::run_long(move || {
+        let reading = blocking::run_long(move || {
             let send = |part| runtime.block_on(parts_tx.send_timeout(part, STALL_TIMEOUT)).is_ok();
             let mut is_whole = true;
-            let result = read(*request, throttle, |part| {
+            let result = slot.query(&request, throttle, |part| {
                 is_whole = is_whole && send(Ok(Some(part)));
                 is_whole
             });
@@ -54,7 +56,13 @@ impl RpcHandler {
             if is_whole {
                 send(result.map(|()| None));
             }
-        }));
+        });
+        let disks = self.open_disks.clone();
+        tokio::spawn(async move {
+            let _ = reading.await;
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            blocking::detach(move || disks.close_idle());
+        });
         let rejection = match parts_rx.recv().await {
             Some(Ok(Some(FileOutput::Reply(reply @ FileReply::Listing(_))))) => {
                 return call.respond(&CallResponse::BackupFiles(reply)).await;
@@ -69,24 +77,6 @@ impl RpcHandler {
         };
         call.respond(&CallResponse::Rejected(rejection)).await
     }
-}
-
-fn read(
-    request: BackupFileRequest,
-    throttle: Option<Throttle>,
-    output: impl FnMut(FileOutput) -> bool,
-) -> Result<(), FileError> {
-    let repository = access::open(&request.repository, throttle).map_err(disk_error)?;
-    let manifest = repository.manifest(&request.manifest.to_string()).map_err(disk_error)?;
-    let disk = repository.disk_reader(&manifest, request.disk.as_str()).map_err(disk_error)?;
-    // This path names the running version even after a package upgrade.
-    let mut worker = Command::new("/proc/self/exe");
-    worker.arg("read-guest-files");
-    novacron_guest_files::query(worker, disk, request.query, output)
-}
-
-fn disk_error(error: impl ToString) -> FileError {
-    FileError::Disk(error.to_string())
 }
 
 /// Content that ends with an error unless it is complete, so that no client keeps a partial file.

@@ -1,13 +1,17 @@
 //! Single-file restore, and reading a repository without a cluster.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::Result;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Plan, process};
+use novacron_tests::wait;
 
 use crate::backups::support::back_up;
+
+const LIMIT: Duration = Duration::from_secs(240);
 
 #[test]
 fn files_and_disks_of_a_deleted_vm_are_recovered() -> Result<()> {
@@ -60,6 +64,10 @@ fn files_and_disks_of_a_deleted_vm_are_recovered() -> Result<()> {
             "pack=$(ls -S $(find $REPO/packs -type f) | head -1)
                 echo damage | dd of=$pack bs=1 seek=$(($(wc -c <$pack) * 2 / 3)) conv=notrunc",
         )?;
+        // The running VM has the file in its cache.
+        lab.hosts[0].agent.stop(LIMIT)?;
+        lab.hosts[0].agent.start()?;
+        wait::until("the agent", LIMIT, || shell(&format!("{extract}/1 -")).map(Some))?;
         fails(&format!("{extract} $PWD/broken.tar"), "incomplete");
         fails(&format!("{offline} verify $REPO --key-file key"), "damaged");
         fails(&format!("{offline} export $REPO {id} broken.qcow2 --key-file key"), "damaged");

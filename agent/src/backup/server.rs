@@ -43,6 +43,7 @@ pub(super) fn socket_of(overlay: &Path) -> StorageResult<PathBuf> {
 }
 
 /// Serves a disk until it is dropped.
+#[derive(Debug)]
 pub(super) struct DiskServer {
     pub(super) socket: PathBuf,
     listener: UnixListener,
@@ -50,6 +51,7 @@ pub(super) struct DiskServer {
 }
 
 /// The data that a [`DiskServer`] serves, and the outcome of recent reads.
+#[derive(Debug)]
 pub(super) struct ServerState {
     pub(super) reader: Arc<DiskReader>,
     pub(super) read_at: Instant,

@@ -1,0 +1,122 @@
+//! The client of a worker.
+
+use std::env;
+use std::io::{self, BufReader, ErrorKind};
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use novacron_protocol::backup::files::{FileQuery, FileReply};
+
+use crate::message::{self, FileError, WorkerMessage};
+
+/// Time that a worker may take for a message. The first waits for the VM, and for the replay of a
+/// journal that may come over a slow link.
+const SILENCE_MAX: Duration = Duration::from_secs(1_800);
+/// The parts of an abandoned result that are skipped in order to keep the VM.
+const SKIPPED_PARTS_MAX: usize = 256;
+
+/// A part of the result of [`FileReader::query`]: first the reply, then any content.
+#[derive(Debug)]
+pub enum FileOutput {
+    Reply(FileReply),
+    Content(Vec<u8>),
+}
+
+/// A worker with one disk. Its VM ends when this is dropped, which may block for some seconds.
+#[derive(Debug)]
+pub struct FileReader {
+    socket: BufReader<UnixStream>,
+    child: Option<Child>,
+    is_usable: bool,
+}
+
+impl FileReader {
+    /// Gets a worker from the service that listens on `socket`. `disk` is the path or NBD URI of a raw
+    /// disk, which is never written to.
+    ///
+    /// # Errors
+    /// [`FileError::Worker`] if the service does not accept the connection.
+    pub fn connect(socket: &Path, disk: &str) -> Result<Self, FileError> {
+        let failed =
+            |error| FileError::Worker(format!("cannot connect to {}: {error}", socket.display()));
+        Self::new(UnixStream::connect(socket).map_err(failed)?, None, disk).map_err(worker_error)
+    }
+
+    /// Like [`Self::connect`], but starts `worker`, a program that calls [`run_worker`](crate::run_worker).
+    ///
+    /// # Errors
+    /// [`FileError::Worker`] if the program does not start.
+    pub fn spawn(mut worker: Command, disk: &str) -> Result<Self, FileError> {
+        let is_needed =
+            |key: &str| matches!(key, "PATH" | "TMPDIR") || key.starts_with("LIBGUESTFS_");
+        for (key, _) in env::vars_os().filter(|(key, _)| !key.to_str().is_some_and(is_needed)) {
+            worker.env_remove(key);
+        }
+        let mut start = || {
+            let (ours, theirs) = UnixStream::pair()?;
+            let theirs = OwnedFd::from(theirs);
+            Self::new(ours, Some(worker.stdin(theirs.try_clone()?).stdout(theirs).spawn()?), disk)
+        };
+        start().map_err(worker_error)
+    }
+
+    fn new(socket: UnixStream, child: Option<Child>, disk: &str) -> io::Result<Self> {
+        let reader = Self { socket: BufReader::new(socket), child, is_usable: true };
+        reader.socket.get_ref().set_read_timeout(Some(SILENCE_MAX))?;
+        message::send(reader.socket.get_ref(), &disk).map(|()| reader)
+    }
+
+    /// Whether the worker can answer another query.
+    pub fn is_usable(&self) -> bool {
+        self.is_usable
+    }
+
+    /// Answers `query`, whose path has the form `VOLUME/PATH`. `output` returns whether to continue.
+    ///
+    /// # Errors
+    /// Any [`FileError`]. Content that was passed to `output` before an error is incomplete.
+    pub fn query(
+        &mut self,
+        query: &FileQuery,
+        mut output: impl FnMut(FileOutput) -> bool,
+    ) -> Result<(), FileError> {
+        self.is_usable = false;
+        message::send(self.socket.get_ref(), query).map_err(worker_error)?;
+        let mut skipped = 0;
+        while skipped < SKIPPED_PARTS_MAX {
+            let part = match WorkerMessage::read(&mut self.socket).map_err(worker_error)? {
+                WorkerMessage::Reply(reply) => FileOutput::Reply(reply),
+                WorkerMessage::Content(bytes) => FileOutput::Content(bytes),
+                WorkerMessage::Finished(result) => {
+                    // The kernel limits repeated messages, so it might not report damage again.
+                    self.is_usable =
+                        !matches!(result, Err(FileError::Damaged(_) | FileError::Worker(_)));
+                    return if skipped == 0 { result } else { Err(FileError::Abandoned) };
+                }
+            };
+            skipped += usize::from(skipped > 0 || !output(part));
+        }
+        Err(FileError::Abandoned)
+    }
+}
+
+impl Drop for FileReader {
+    fn drop(&mut self) {
+        let _ = self.socket.get_ref().shutdown(Shutdown::Both);
+        let _ = self.child.as_mut().map(Child::wait);
+    }
+}
+
+fn worker_error(error: io::Error) -> FileError {
+    FileError::Worker(match error.kind() {
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => "it timed out".to_owned(),
+        ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
+            "it crashed or ran out of memory".to_owned()
+        }
+        _ => error.to_string(),
+    })
+}
