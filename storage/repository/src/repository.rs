@@ -11,7 +11,9 @@ use crate::format::layout::Layout;
 use crate::format::manifest::{
     BACKUPS, DiskIndex, Manifest, PROTECTED, SegmentIndex, backup_key, parse_segment,
 };
-use crate::format::pack::{BlobLocation, BlobRef, MARKS, Mark, PACKS, PackId};
+use crate::format::pack::{
+    BlobLocation, BlobRef, MARKS, Mark, PACKS, PackId, read_table, stored_blobs,
+};
 use crate::store::{ObjectStore, StoreError};
 
 /// An open repository. It holds no locks or caches, and is cheap to clone.
@@ -29,6 +31,8 @@ pub struct Repository {
 #[derive(Default)]
 pub(crate) struct PackListing {
     pub(crate) packs: BTreeMap<PackId, PackInfo>,
+    /// The sizes of the compacted packs in bytes. New backups never refer to them.
+    pub(crate) compacted: BTreeMap<PackId, u64>,
     /// When each mark was written, in Unix milliseconds.
     pub(crate) marks: BTreeMap<(PackId, Mark), u64>,
 }
@@ -180,17 +184,67 @@ impl Repository {
         for object in self.store.list(&format!("{PACKS}{folder}"))? {
             let info = PackInfo { size_bytes: object.size, modified_ms: object.modified_ms };
             listing.packs.extend(PackId::from_key(&object.key).map(|pack| (pack, info)));
+            if let Some(pack) = PackId::from_compacted_key(&object.key) {
+                let size = listing.compacted.entry(pack).or_default();
+                *size = object.size.max(*size);
+            }
         }
         Ok(listing)
     }
 
+    /// Reads the adjacent blobs that start at `offset`.
     pub(crate) fn read_pack(&self, pack: PackId, offset: u64, length: usize) -> Result<Vec<u8>> {
-        let key = pack.key();
-        self.store.get_range(&key, offset, length).map_err(|error| match error {
-            StoreError::NotFound(_) => RepositoryError::MissingPack(key),
-            StoreError::Truncated(_) => RepositoryError::damaged(&key, "it is truncated"),
+        let mut result = self.read_range(&pack.key(), offset, length);
+        for key in pack.keys().skip(1) {
+            let Err(RepositoryError::MissingPack(_)) = result else { break };
+            result = self.read_compacted(pack, &key, offset, length);
+        }
+        result
+    }
+
+    fn read_compacted(
+        &self,
+        pack: PackId,
+        key: &str,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u8>> {
+        let missing = || RepositoryError::MissingPack(pack.key());
+        let read = |offset, length| self.read_range(key, offset, length);
+        let mut size = self.store.size(key)?;
+        while let Some(before) = size {
+            let bytes = read_table(&self.cipher, pack, before, read).and_then(|table| {
+                let first =
+                    stored_blobs(&table).find(|it| u64::from(it.0.location.offset) == offset);
+                read(offset - u64::from(first.ok_or_else(missing)?.1), length)
+            });
+            // A second prune may have written this key with other blobs, and so with another size.
+            size = self.store.size(key)?;
+            if size == Some(before) {
+                return bytes;
+            }
+        }
+        Err(missing())
+    }
+
+    pub(crate) fn read_range(&self, key: &str, offset: u64, length: usize) -> Result<Vec<u8>> {
+        self.store.get_range(key, offset, length).map_err(|error| match error {
+            StoreError::NotFound(_) => RepositoryError::MissingPack(key.to_owned()),
+            StoreError::Truncated(_) => RepositoryError::damaged(key, "it is truncated"),
             other => other.into(),
         })
+    }
+
+    /// Reads all of `pack`, which may be compacted. Returns its key, bytes and table.
+    pub(crate) fn load_pack(&self, pack: PackId) -> Result<(String, Vec<u8>, Vec<BlobRef>)> {
+        for key in pack.keys() {
+            if let Some(bytes) = if_found(self.store.get(&key))? {
+                let read = |offset, length| Ok(bytes[offset as usize..][..length].to_vec());
+                let table = read_table(&self.cipher, pack, bytes.len() as u64, read)?;
+                return Ok((key, bytes, table));
+            }
+        }
+        Err(RepositoryError::MissingPack(pack.key()))
     }
 
     pub(crate) fn read_blob(&self, blob: &BlobRef) -> Result<Vec<u8>> {

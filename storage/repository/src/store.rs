@@ -44,6 +44,11 @@ pub trait ObjectStore: fmt::Debug + Send + Sync {
     fn retain(&self, _key: &str) -> Result<(), StoreError> {
         Ok(())
     }
+
+    /// Whether Object Lock protects an object now. `false` if it does not exist.
+    fn is_locked(&self, _key: &str) -> Result<bool, StoreError> {
+        Ok(false)
+    }
 }
 
 /// An entry of a listing.

@@ -24,7 +24,6 @@ impl<'a> ReusablePacks<'a> {
     /// Lists the packs of `group`, leaving out large ones of which `parent` uses under a quarter.
     ///
     /// The backup stores their remaining chunks again, so they expire with the older backups.
-    /// This takes the place of compaction, which would have to rewrite packs and indexes.
     pub(super) fn new(
         repository: &'a Repository,
         group: u64,

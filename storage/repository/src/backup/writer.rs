@@ -214,7 +214,7 @@ impl<'a> DiskWriter<'a> {
         let packs = self.reusable.of_earlier_attempts(self.packer.next)?;
         parallel::for_each(packs, |(): &mut (), (pack, size)| {
             self.progress.check()?;
-            let read = |offset, length| self.repository.read_pack(pack, offset, length);
+            let read = |offset, length| self.repository.read_range(&pack.key(), offset, length);
             let table = if_intact(read_table(&self.repository.cipher, pack, size, read))?;
             table.iter().flatten().for_each(|blob| self.packer.remember(blob));
             Ok(())

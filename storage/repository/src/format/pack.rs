@@ -10,6 +10,10 @@ use crate::error::{RepositoryError, Result};
 pub(crate) const PACKS: &str = "packs/";
 pub(crate) const MARKS: &str = "marks/";
 pub(crate) const MAX_PACK_BLOBS: usize = 4_096;
+/// Each compaction at least halves a pack, so there is nothing to gain after so many.
+const COMPACTIONS_MAX: u8 = 5;
+/// The id that the table of a compacted pack has for each blob that was left out.
+pub(crate) const GAP: BlobId = [0; 32];
 const MAX_TABLE_BYTES: u64 = 64 + 36 * MAX_PACK_BLOBS as u64;
 
 /// The name of a pack. No name is ever used twice.
@@ -27,6 +31,17 @@ pub(crate) struct PackId {
 impl PackId {
     pub(crate) fn key(self) -> String {
         format!("{PACKS}{}", self.name())
+    }
+
+    /// The keys of the original and of its compacted forms, which have only the blobs that are in use.
+    /// Each is written before the previous one is deleted, so a search in this order finds the data.
+    pub(crate) fn keys(self) -> impl Iterator<Item = String> {
+        let compacted = (1..=COMPACTIONS_MAX).map(move |count| format!("{}.{count}", self.key()));
+        [self.key()].into_iter().chain(compacted)
+    }
+
+    pub(crate) fn from_compacted_key(key: &str) -> Option<Self> {
+        Self::from_key(key.split_once('.')?.0).filter(|pack| pack.keys().any(|own| own == key))
     }
 
     pub(crate) fn from_key(key: &str) -> Option<Self> {
@@ -49,9 +64,9 @@ impl PackId {
 /// An empty object that tells new backups not to use a pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Mark {
-    /// No backup referred to the pack. Backups that are already running may still commit with it.
+    /// Backups referred to little or none of the pack. Backups that are already running may still commit with it.
     Unused,
-    /// A prune may delete the pack at any time. Stays until the pack is gone.
+    /// A prune may delete or compact the pack at any time. Stays until the pack is gone.
     Deleting,
     /// A reader found the pack corrupt or missing.
     Damaged,
@@ -144,4 +159,15 @@ pub(crate) fn parse_table(pack: PackId, bytes: &[u8]) -> Result<Vec<BlobRef>> {
         blobs.push(blob);
     }
     Ok(blobs)
+}
+
+/// Pairs each blob that a pack holds with the length of the gaps before it.
+pub(crate) fn stored_blobs(table: &[BlobRef]) -> impl Iterator<Item = (&BlobRef, u32)> {
+    let mut gap_bytes = 0;
+    table.iter().filter_map(move |blob| {
+        if blob.id == GAP {
+            gap_bytes += blob.location.length;
+        }
+        (blob.id != GAP).then_some((blob, gap_bytes))
+    })
 }

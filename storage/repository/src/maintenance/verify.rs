@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 
-use crate::error::{RepositoryError, Result, if_found, if_intact};
+use crate::error::{RepositoryError, Result, if_intact};
 use crate::format::codec::BlobDecoder;
 use crate::format::manifest::DiskIndex;
-use crate::format::pack::{BlobRef, MARKS, Mark, PackId, read_table};
+use crate::format::pack::{BlobRef, GAP, MARKS, Mark, PackId, stored_blobs};
 use crate::parallel;
 use crate::progress::Progress;
 use crate::repository::Repository;
@@ -28,8 +28,14 @@ struct Verifier<'a> {
     progress: &'a Progress,
     /// The packs to examine, if the others are assumed to be intact.
     only: Option<&'a BTreeSet<PackId>>,
-    /// Whether each pack read so far is intact.
-    packs: Mutex<BTreeMap<PackId, bool>>,
+    /// The packs read so far; `None` for a damaged one.
+    packs: Mutex<BTreeMap<PackId, Option<IntactPack>>>,
+}
+
+pub(crate) struct IntactPack {
+    size_bytes: u64,
+    /// The offsets of the blobs that compaction has left out.
+    gaps: BTreeSet<u32>,
 }
 
 impl Repository {
@@ -75,26 +81,34 @@ impl Repository {
             }
         }
         let packs = verifier.packs.into_inner().into_iter();
-        report.damaged_packs = packs.filter(|(_, ok)| !ok).map(|(pack, _)| pack.key()).collect();
+        report.damaged_packs =
+            packs.filter(|(_, intact)| intact.is_none()).map(|(pack, _)| pack.key()).collect();
         Ok(report)
     }
 
-    /// Reads and checks all of `pack`. Returns its size in bytes, or marks it and returns `None`.
+    /// Reads and checks all of `pack`. Marks a damaged one, and returns `None` for it.
     pub(crate) fn verify_pack(
         &self,
         decoder: &mut BlobDecoder,
         pack: PackId,
-    ) -> Result<Option<u64>> {
-        let key = pack.key();
-        let found = if_found(self.store.get(&key))?.ok_or(RepositoryError::MissingPack(key));
-        let checked = found.and_then(|mut bytes| {
-            let read = |offset, length| Ok(bytes[offset as usize..][..length].to_vec());
-            for blob in read_table(&self.cipher, pack, bytes.len() as u64, read)? {
-                self.verify_hash(&blob, decoder.open(&self.cipher, &blob, 0, &mut bytes)?)?;
-            }
-            Ok(bytes.len() as u64)
-        });
+    ) -> Result<Option<IntactPack>> {
+        let checked = self
+            .load_pack(pack)
+            .and_then(|(_, bytes, table)| self.verify_blobs(decoder, bytes, &table));
         if_intact(checked.inspect_err(|error| self.record_damage(pack, error)))
+    }
+
+    pub(super) fn verify_blobs(
+        &self,
+        decoder: &mut BlobDecoder,
+        mut bytes: Vec<u8>,
+        table: &[BlobRef],
+    ) -> Result<IntactPack> {
+        for (blob, gap_bytes) in stored_blobs(table) {
+            self.verify_hash(blob, decoder.open(&self.cipher, blob, gap_bytes, &mut bytes)?)?;
+        }
+        let gaps = table.iter().filter(|it| it.id == GAP).map(|it| it.location.offset).collect();
+        Ok(IntactPack { size_bytes: bytes.len() as u64, gaps })
     }
 
     /// Detects corruption that happened before encryption, such as in the host's memory.
@@ -138,15 +152,16 @@ impl Verifier<'_> {
         packs.retain(|pack| !self.packs.lock().contains_key(pack));
         parallel::for_each(packs, |decoder, pack| {
             self.progress.check()?;
-            let size_bytes = self.repository.verify_pack(decoder, pack)?;
-            self.progress.add_read(size_bytes.unwrap_or(0));
-            self.packs.lock().insert(pack, size_bytes.is_some());
+            let intact = self.repository.verify_pack(decoder, pack)?;
+            self.progress.add_read(intact.as_ref().map_or(0, |it| it.size_bytes));
+            self.packs.lock().insert(pack, intact);
             Ok(())
         })?;
         for chunk in self.repository.read_segment(disk, number)?.iter().flatten() {
             // The damage in a pack may be limited to chunks of other backups.
             let pack = &chunk.location.pack;
-            if is_examined(pack) && self.packs.lock().get(pack) != Some(&true) {
+            let is_checked = matches!(self.packs.lock().get(pack), Some(Some(it)) if !it.gaps.contains(&chunk.location.offset));
+            if is_examined(pack) && !is_checked {
                 self.repository.verify_hash(chunk, &self.repository.read_blob(chunk)?)?;
             }
         }

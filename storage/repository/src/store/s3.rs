@@ -252,8 +252,7 @@ impl ObjectStore for S3Store {
         // the newest version frees its space and exposes the previous one.
         let (path, mut deleted) = (self.path(key)?, None);
         while let Some(head) = self.head(key)? {
-            let is_held = head.headers().get("x-amz-object-lock-legal-hold");
-            if is_held.is_some_and(|it| it == "ON") || is_locked_at(&head, Timestamp::now()) {
+            if is_protected(&head) {
                 return Err(StoreError::Locked(key.to_owned()));
             }
             let mut action = self.bucket.delete_object(Some(&self.credentials), &path);
@@ -267,6 +266,10 @@ impl ObjectStore for S3Store {
             self.send(key, action, None)?;
         }
         Ok(())
+    }
+
+    fn is_locked(&self, key: &str) -> Result<bool, StoreError> {
+        Ok(self.head(key)?.is_some_and(|head| is_protected(&head)))
     }
 
     fn retain(&self, key: &str) -> Result<(), StoreError> {
@@ -299,6 +302,11 @@ impl ObjectStore for S3Store {
 
 fn header<T: std::str::FromStr>(response: &S3Response, name: &str) -> Option<T> {
     response.headers().get(name)?.to_str().ok()?.parse().ok()
+}
+
+fn is_protected(head: &S3Response) -> bool {
+    let is_held = head.headers().get("x-amz-object-lock-legal-hold").is_some_and(|it| it == "ON");
+    is_held || is_locked_at(head, Timestamp::now())
 }
 
 fn is_locked_at(head: &S3Response, at: Timestamp) -> bool {

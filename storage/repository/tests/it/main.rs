@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backups;
+mod compaction;
 mod faults;
 mod retention;
 mod stores;
