@@ -4,6 +4,7 @@ use std::path::Path;
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::pool::{DesiredPool, PoolBackend};
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::wire::desired::DesiredVm;
@@ -45,6 +46,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         dedicated: None,
         preempted: false,
         disks_created: false,
+        disk_ids: DiskIds::default(),
         rollbacks: 0,
         epoch: 0,
         disk_move: None,

@@ -166,6 +166,7 @@ impl BackupAttempt {
             point: capture.point,
             spec,
             pin: self.vm.pin.clone(),
+            disk_ids: self.vm.disk_ids.clone(),
             addresses: self
                 .vm
                 .ports

@@ -15,6 +15,7 @@ use novacron_daemon::{Clock, clock};
 use novacron_hde::delta::BaseSignature;
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
 use novacron_protocol::limits::REPLICA_ERROR_LEN_MAX;
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaStatus, ReplicaVersion};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
@@ -118,15 +119,19 @@ impl Replicator {
     pub(crate) async fn run(mut self) {
         self.abort_stale_copies().await;
         let mut schedule = ReplicationSchedule::default();
-        let mut replica_hosts: BTreeMap<VmId, (HostId, u64)> = BTreeMap::new();
+        let mut replica_hosts: BTreeMap<VmId, (HostId, u64, DiskIds)> = BTreeMap::new();
         loop {
             let (now, jobs) = (clock::since_boot(), self.jobs_rx.borrow_and_update().clone());
             let wanted = jobs.iter().filter_map(|(vm, job)| Some((*vm, job.interval()?))).collect();
             schedule.handle_wanted(now, &wanted);
             replica_hosts.retain(|vm, _| jobs.contains_key(vm));
             for (vm, job) in &jobs {
-                let current = (job.to, job.request);
-                if replica_hosts.insert(*vm, current).is_some_and(|before| before != current) {
+                // A VM cannot fail over until its replica has every disk.
+                let current = (job.to, job.request, job.vm.disk_ids.clone());
+                if replica_hosts
+                    .insert(*vm, current.clone())
+                    .is_some_and(|before| before != current)
+                {
                     schedule.schedule_now(now, *vm);
                 }
             }
@@ -239,7 +244,7 @@ impl Replicator {
         let is_requested = job.request != 0
             && self.statuses.borrow().get(&vm) != Some(&ReplicaStatus::Synced(job.request));
         let interval = job.interval().unwrap_or_default();
-        let (age, parent) = request_state(&session, vm).await?;
+        let (age, parent) = request_state(&session, &job.vm).await?;
         // If this agent process has not replicated the VM yet, the receiving host may still have a
         // recent replica, from before an agent restart or a migration. If so, skip this transfer.
         if let Some(age) = age.filter(|age| *age < interval && !is_requested)
@@ -254,7 +259,7 @@ impl Replicator {
         {
             self.copied.remove(&vm);
             let version = ReplicaVersion { point: copied.point, parent };
-            self.publish(&session, vm, self.clock.timestamp(), copied.files.clone(), version)
+            self.publish(&session, &job.vm, self.clock.timestamp(), copied.files.clone(), version)
                 .await?;
             self.copied.insert(vm, copied);
             return Ok(Duration::ZERO);
@@ -276,7 +281,8 @@ impl Replicator {
                 send(&session, vm, file, incremental && file.role.is_disk(), path).await?;
         }
         let files: Vec<ReplicaFile> = files.into_iter().map(|(file, _)| file).collect();
-        self.publish(&session, vm, at, files.clone(), ReplicaVersion { point, parent }).await?;
+        self.publish(&session, &job.vm, at, files.clone(), ReplicaVersion { point, parent })
+            .await?;
         tracing::info!(%vm, to = %job.to, incremental, sent_bytes, "replicated VM disks");
         self.copied.insert(vm, LastReplica { to: job.to, point, file_stamps, files });
         Ok(Duration::from(self.clock.timestamp() - at))
@@ -291,12 +297,18 @@ impl Replicator {
     async fn publish(
         &self,
         session: &Session,
-        vm: VmId,
+        vm: &DesiredVm,
         at: Timestamp,
         files: Vec<ReplicaFile>,
         version: ReplicaVersion,
     ) -> Result<(), ReplicationError> {
-        let request = CallRequest::CommitReplica { vm, at, files, version };
+        let request = CallRequest::CommitReplica {
+            vm: vm.id,
+            at,
+            files,
+            version,
+            disk_ids: vm.disk_ids.clone(),
+        };
         let response = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
         expect_done(response.map_err(failed)?.0)
     }
@@ -327,13 +339,19 @@ impl Drop for CopyCleanup {
 /// Asks the remote host for the age and the point of its disk replica of `vm`.
 async fn request_state(
     session: &Session,
-    vm: VmId,
+    vm: &DesiredVm,
 ) -> Result<(Option<Duration>, Option<ObjectId>), ReplicationError> {
     let began = clock::since_boot();
     loop {
-        let result = session.call(TrafficClass::Bulk, &CallRequest::Replica { vm }).await;
+        let result = session.call(TrafficClass::Bulk, &CallRequest::Replica { vm: vm.id }).await;
         match result.map_err(failed)?.0 {
-            CallResponse::Replica { age, point } => return Ok((age.map(Duration::from), point)),
+            // A replica of other disks is outdated, however recent it is.
+            CallResponse::Replica { disk_ids, .. } if disk_ids != vm.disk_ids => {
+                return Ok((None, None));
+            }
+            CallResponse::Replica { age, point, .. } => {
+                return Ok((age.map(Duration::from), point));
+            }
             CallResponse::Rejected(CallRejection::NotFound(_) | CallRejection::Unavailable(_))
                 if clock::since_boot().saturating_sub(began) < READY_TIMEOUT =>
             {

@@ -33,6 +33,7 @@ use novacron_daemon::Clock;
 use novacron_protocol::encoding::record;
 use novacron_protocol::limits::REPLICA_FILES_MAX;
 use novacron_protocol::storage::image::ImageFile;
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::replica::{
     ReplicaFile, ReplicaFileRole, ReplicaVersion, ReplicationSide,
 };
@@ -112,6 +113,7 @@ struct ReplicaManifest {
     /// The files of this disk replica. Each is paired with its version number, which is the prefix
     /// of its file name.
     files: Vec<(ReplicaFile, u64)>,
+    disk_ids: DiskIds,
 }
 
 /// Exclusive access to one VM's replica files.
@@ -122,7 +124,7 @@ struct ReplicaLock {
 }
 
 const MANIFEST: &str = "whole";
-const MANIFEST_FORMAT: u16 = 1;
+const MANIFEST_FORMAT: u16 = 2;
 const NEW: &str = "new";
 const DRAFT: &str = "draft";
 const PART: &str = "part";
@@ -388,8 +390,8 @@ impl ReplicaStore {
                 };
                 tokio::join!(written, fed).0.map(|()| CallResponse::Done)
             }
-            CallRequest::CommitReplica { at, files, version, .. } => {
-                blocking::run(move || store.publish(vm, at, &files, version))
+            CallRequest::CommitReplica { at, files, version, disk_ids, .. } => {
+                blocking::run(move || store.publish(vm, at, &files, (version, disk_ids)))
                     .await
                     .map(|()| CallResponse::Done)
             }
@@ -466,8 +468,12 @@ impl ReplicaStore {
             .filter(|manifest| is_complete(&self.files, vm, manifest) == Ok(true));
         // A replica that cannot be patched is replaced as a whole.
         let point = manifest.as_ref().map(|it| it.point).filter(|_| self.apply_patches(vm).is_ok());
-        let age = manifest.and_then(|manifest| manifest.age(self.clock.timestamp()));
-        Ok(CallResponse::Replica { age, point })
+        let age = manifest.as_ref().and_then(|manifest| manifest.age(self.clock.timestamp()));
+        Ok(CallResponse::Replica {
+            age,
+            point,
+            disk_ids: manifest.map(|it| it.disk_ids).unwrap_or_default(),
+        })
     }
 
     fn sign(
@@ -529,10 +535,13 @@ impl ReplicaStore {
         vm: VmId,
         at: Timestamp,
         files: &[ReplicaFile],
-        ReplicaVersion { point, parent }: ReplicaVersion,
+        (ReplicaVersion { point, parent }, disk_ids): (ReplicaVersion, DiskIds),
     ) -> StorageResult<()> {
         let unique: BTreeSet<&ReplicaFile> = files.iter().collect();
-        if files.is_empty() || files.len() > REPLICA_FILES_MAX || unique.len() < files.len() {
+        if files.is_empty()
+            || files.len().max(disk_ids.0.len()) > REPLICA_FILES_MAX
+            || unique.len() < files.len()
+        {
             return Err(StorageError::Refused("invalid list of replica files".to_owned()));
         }
         let before = self.manifest(vm)?;
@@ -561,8 +570,13 @@ impl ReplicaStore {
                 files::rename_durably(&patch(NEW), &patch(&point.to_string())).map_err(disk)?;
             }
         }
-        let manifest =
-            ReplicaManifest { at, received_at: self.clock.timestamp(), point, files: numbers };
+        let manifest = ReplicaManifest {
+            at,
+            received_at: self.clock.timestamp(),
+            point,
+            files: numbers,
+            disk_ids,
+        };
         self.write_manifest(vm, &manifest).map_err(disk)?;
         let mut state = self.state.lock();
         state.manifests.insert(vm, manifest.clone());
@@ -627,9 +641,14 @@ impl ReplicaStore {
             let text = "the VM's replica is no longer on this host";
             return Err(StorageError::Refused(text.to_owned()));
         };
+        // A disk that the replica lacks is missing, and must not be created empty.
+        self.files.expect_data_disks(vm)?;
         self.apply_patches(vm.id)?;
         for (file, number) in &manifest.files {
             // Disks that were removed from the VM's spec are set aside below.
+            if !manifest.has_current(vm, file) {
+                continue;
+            }
             let Some((_, target)) = targets.iter().find(|(its, _)| its == file) else { continue };
             let dir = self.files.replica_dir(vm.id, file.pool.as_ref())?;
             if file.role == ReplicaFileRole::Tpm {
@@ -675,6 +694,15 @@ impl StoreState {
 }
 
 impl ReplicaManifest {
+    /// Whether the replica has `file`, and not an earlier disk of `vm` with the same name.
+    fn has_current(&self, vm: &DesiredVm, file: &ReplicaFile) -> bool {
+        self.number(file).is_some()
+            && match &file.role {
+                ReplicaFileRole::Data(name) => vm.disk_ids.is_same_disk(&self.disk_ids, name),
+                _ => true,
+            }
+    }
+
     fn number(&self, file: &ReplicaFile) -> Option<u64> {
         self.files.iter().find(|(its, _)| its == file).map(|(_, number)| *number)
     }
@@ -728,7 +756,11 @@ fn move_into_place(
 /// replica is sent.
 fn read(files: &VmFiles, vm: VmId) -> StorageResult<Option<ReplicaManifest>> {
     match fs::read(files.replica_dir(vm, None)?.join(MANIFEST)) {
-        Ok(bytes) => Ok(record::decode(MANIFEST_FORMAT, &bytes).ok()),
+        Ok(bytes) => Ok(record::decode(MANIFEST_FORMAT, &bytes).ok().or_else(|| {
+            // Release 0.2.0 wrote format 1.
+            let (at, received_at, point, files) = record::decode(1, &bytes).ok()?;
+            Some(ReplicaManifest { at, received_at, point, files, disk_ids: DiskIds::default() })
+        })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => {
             Err(StorageError::Unavailable(format!("cannot read replica manifest: {error}")))

@@ -335,9 +335,11 @@ impl Executor {
                 }
                 DiskOrigin::Vm(source) => copier.copy(&desired, source, &cancellation).await,
                 DiskOrigin::Replica => {
-                    let (vm, images) = (Arc::clone(&desired), Arc::clone(&images));
-                    let promoted = blocking::run(move || replica_store.promote(&vm, &images)).await;
-                    promoted.map(|()| TaskOutcome::Done)
+                    let images = Arc::clone(&images);
+                    vms.run_blocking(&desired, move |vms, vm| {
+                        replica_store.promote(vm, &images).and_then(|()| check_disks(vms, vm))
+                    })
+                    .await
                 }
             };
             let prepared = match copied {

@@ -132,10 +132,12 @@ impl VmFiles {
         // A reinstalled host no longer knows which data disks it had, so it must assume all.
         let has_lost_records = vm.disks_created && !self.of(vm.id).is_dir();
         self.add_pools(vm.id, &pools).map_err(disk)?;
-        for data in vm.spec.disks.iter().filter(|_| has_lost_records) {
-            self.record_data_disk(vm.id, data).map_err(disk)?;
-        }
-        Ok(())
+        if has_lost_records { self.expect_data_disks(vm) } else { Ok(()) }
+    }
+
+    /// Records that all data disks of `vm` have existed.
+    pub(crate) fn expect_data_disks(&self, vm: &DesiredVm) -> StorageResult<()> {
+        vm.spec.disks.iter().try_for_each(|data| self.record_data_disk(vm.id, data)).map_err(disk)
     }
 
     /// Fails unless the VM has files to read. A reader must not create the VM's directory, because

@@ -9,8 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::codec::CodecError;
 use crate::encoding::tagged;
+use crate::encoding::tagged::is_default;
 use crate::limits::{COMMAND_BYTES_MAX, DISKS_MAX, TEXT_LEN_MAX};
 use crate::storage::image::ImageBoot;
+use crate::storage::missing::DiskIds;
 use crate::vm::{PlatformPin, VmSpec};
 use crate::{ByteCount, Millis, Name, ObjectId, Timestamp, VmId};
 
@@ -54,6 +56,8 @@ pub struct BackupMetadata {
     /// The VM's image. The backup has the whole root disk, but no kernel or initrd.
     pub boot: Option<ImageBoot>,
     pub disks: Vec<BackupDisk>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_ids: DiskIds,
     pub consistency: BackupConsistency,
 }
 

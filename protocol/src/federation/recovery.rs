@@ -17,6 +17,7 @@ use strum::{Display, VariantArray};
 
 use super::mapping::VmMappings;
 use crate::limits::{RECOVERY_CLAIMS_MAX, RECOVERY_PLAN_VMS_MAX, START_DELAY_S_MAX, TEXT_LEN_MAX};
+use crate::storage::missing::DiskIds;
 use crate::vm::{PlatformPin, VmSpec};
 use crate::{Bounded as _, ClusterId, HostId, LogIndex, Name, ObjectId, Timestamp, VmId};
 
@@ -145,6 +146,8 @@ pub struct PlanVm {
     /// Its user-data is plain text between the clusters, and encrypted within each.
     pub spec: VmSpec,
     pub pin: Option<PlatformPin>,
+    #[serde(default, skip_serializing_if = "crate::encoding::tagged::is_default")]
+    pub disk_ids: DiskIds,
     /// Whether the VM starts after a failover.
     pub starts: bool,
     pub delay_s: u16,

@@ -1,8 +1,25 @@
 //! Disks that a VM once had and that its host no longer finds, and what can replace them.
 
+use std::collections::BTreeMap;
+
+use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Name, UtcTime};
+use crate::{Name, OperationId, UtcTime};
+
+/// The identity of a VM's data disks, which its backups and replicas carry too. A name can be used
+/// again, so a disk is known by the operation that attached it. The disks with which the VM was
+/// created have no entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct DiskIds(pub BTreeMap<Name, OperationId>);
+
+impl DiskIds {
+    /// Whether the disk `name` of a copy is the disk that has this name now.
+    pub fn is_same_disk(&self, copy: &Self, name: &Name) -> bool {
+        self.0.get(name).is_none_or(|id| copy.0.get(name) == Some(id))
+    }
+}
 
 /// What takes the place of a VM's missing disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -19,6 +19,7 @@ use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
 use crate::schedule::RunReport;
 use crate::storage::export::ExportFile;
+use crate::storage::missing::DiskIds;
 use crate::storage::replica::{ReplicaFile, ReplicaVersion};
 use crate::storage::volume::VolumeRequest;
 use crate::vm::guest_access::{GuestRequest, GuestResponse};
@@ -130,7 +131,13 @@ pub enum CallRequest {
     /// Completes an update of a VM's disk replica. `at` is the time at which the disks were copied.
     /// `files` lists all files of the replica. If a listed file was not sent during this update, it
     /// keeps its previous content.
-    CommitReplica { vm: VmId, at: Timestamp, files: Vec<ReplicaFile>, version: ReplicaVersion },
+    CommitReplica {
+        vm: VmId,
+        at: Timestamp,
+        files: Vec<ReplicaFile>,
+        version: ReplicaVersion,
+        disk_ids: DiskIds,
+    },
     /// Subscribes to the number of bytes that the destination hypervisor has read from multifd
     /// channel `number`. The stream format is that of [`Self::MemoryConsumed`].
     MultifdConsumed { vm: VmId, attempt: u32, number: u8 },
@@ -247,7 +254,7 @@ pub enum CallResponse {
     SnapshotOffset { len: u64 },
     /// Time since the last completed update of the VM's disk replica; `None` if there is no
     /// complete replica. `point` identifies its content, if it can be patched.
-    Replica { age: Option<Millis>, point: Option<crate::ObjectId> },
+    Replica { age: Option<Millis>, point: Option<crate::ObjectId>, disk_ids: DiskIds },
     /// The result of a command or file access in a guest.
     GuestAccess(GuestResponse),
     /// Hosts in the caller's site, with the addresses of their agents.

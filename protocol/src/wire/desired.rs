@@ -21,6 +21,7 @@ use crate::scheduling::cloud::{CloudPolicy, DesiredCloud};
 use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::storage::disk_move::{DiskMove, DiskMoveOutcome};
 use crate::storage::image::{ImageBoot, ImageFile};
+use crate::storage::missing::DiskIds;
 use crate::storage::pool::DesiredPool;
 use crate::storage::replica::{DesiredReplica, ReplicationSide};
 use crate::vm::{
@@ -81,6 +82,8 @@ pub struct DesiredVm {
     /// be created again, even by an agent that has lost its own records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disks_created: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_ids: DiskIds,
     /// The backup that the disks come from, if `origin` is [`DiskOrigin::Backup`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<DesiredRestore>>,

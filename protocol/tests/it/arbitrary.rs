@@ -7,6 +7,7 @@ use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile};
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;
@@ -408,6 +409,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             dedicated: None,
             preempted: false,
             disks_created: false,
+            disk_ids: DiskIds::default(),
             rollbacks: 0,
             epoch: 0,
             disk_move: None,

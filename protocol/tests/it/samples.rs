@@ -600,10 +600,11 @@ samples!(request: CallRequest {
             len: ByteCount::gib(1),
             digest: digest(),
         },
-    "commit-replica": CallRequest::CommitReplica { vm: _, at: _, files: _, version: _ } => CallRequest::CommitReplica {
+    "commit-replica": CallRequest::CommitReplica { vm: _, at: _, files: _, version: _, disk_ids: _ } => CallRequest::CommitReplica {
         vm: vm(),
         at: Timestamp(1_700_000_000_000),
         files: vec![replica_file()],
+        disk_ids: Default::default(),
         version: novacron_protocol::storage::replica::ReplicaVersion {
             point: novacron_protocol::ObjectId::from_uuid(vm().as_uuid()),
             parent: None,
@@ -733,8 +734,8 @@ samples!(response: CallResponse {
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),
     "snapshot-offset": CallResponse::SnapshotOffset { len: _ } => CallResponse::SnapshotOffset { len: 1 << 10 },
-    "replica": CallResponse::Replica { age: _, point: _ } =>
-        CallResponse::Replica { age: Some(Millis(60_000)), point: None },
+    "replica": CallResponse::Replica { age: _, point: _, disk_ids: _ } =>
+        CallResponse::Replica { age: Some(Millis(60_000)), point: None, disk_ids: Default::default() },
 });
 
 samples!(call_rejection: CallRejection {

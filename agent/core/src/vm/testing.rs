@@ -2,6 +2,7 @@
 
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount, VmId};
@@ -26,6 +27,7 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         dedicated: None,
         preempted: false,
         disks_created: false,
+        disk_ids: DiskIds::default(),
         rollbacks: 0,
         epoch: 0,
         disk_move: None,

@@ -102,6 +102,14 @@ impl ReplicaStore {
         let _lock = self.try_lock(source, |_| true).ok_or_else(busy)?;
         let missing = || StorageError::Refused("the replica is no longer on this host".to_owned());
         let manifest = self.manifest(source)?.ok_or_else(missing)?;
+        if let Some((file, _)) =
+            targets.iter().find(|(it, _)| it.role.is_disk() && !manifest.has_current(vm, it))
+        {
+            return Err(StorageError::Refused(format!(
+                "the replica lacks {}",
+                super::file_name(&file.role)
+            )));
+        }
         self.apply_patches(source)?;
         self.files.mark_copying(vm.id, source).map_err(disk)?;
         for (file, target) in &targets {

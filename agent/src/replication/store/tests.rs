@@ -10,8 +10,10 @@ use crate::testing::{desired_vm, vm_files};
 
 /// The host that runs the VM.
 const HOST: ReplicaSource = ReplicaSource::Local(HostId::from_uuid(Uuid::from_u128(1)));
-const WHOLE: ReplicaVersion =
-    ReplicaVersion { point: ObjectId::from_uuid(Uuid::from_u128(1)), parent: None };
+const WHOLE: (ReplicaVersion, DiskIds) = (
+    ReplicaVersion { point: ObjectId::from_uuid(Uuid::from_u128(1)), parent: None },
+    DiskIds(BTreeMap::new()),
+);
 
 /// A replica store fixture for a VM with two disks.
 struct StoreFixture {
@@ -165,7 +167,7 @@ fn replica_with_missing_file_must_be_resent() {
     fs::remove_file(fixture.files().replica_dirs(vm)[0].join(numbered(1, &role("b")))).unwrap();
     let refused = store.publish(vm, Timestamp(2), &both, WHOLE).unwrap_err().to_string();
     assert!(refused.ends_with("is missing"), "{refused}");
-    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: None, point: None })));
+    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: None, point: None, .. })));
     fixture.send(&store, "b", "copied").unwrap();
     store.publish(vm, Timestamp(3), &both, WHOLE).unwrap();
 }
@@ -175,8 +177,9 @@ fn replica_from_the_future_has_no_age() {
     let manifest = ReplicaManifest {
         at: Timestamp(1),
         received_at: Timestamp(5),
-        point: WHOLE.point,
+        point: WHOLE.0.point,
         files: Vec::new(),
+        disk_ids: WHOLE.1,
     };
     assert_eq!(manifest.age(Timestamp(4)), None);
     assert_eq!(manifest.age(Timestamp(7)), Some(Millis(2)));
@@ -284,6 +287,32 @@ fn store_both_disks(fixture: &StoreFixture) -> ReplicaStore {
 }
 
 #[test]
+fn disks_that_are_newer_than_the_replica_are_missing_even_if_they_reuse_a_name() {
+    let mut fixture = StoreFixture::new();
+    let store = store_both_disks(&fixture);
+    fixture.vm.spec.disks.push(disk("c"));
+    fixture
+        .vm
+        .disk_ids
+        .0
+        .insert(disk("b").name, novacron_protocol::OperationId::from_uuid(uuid::Uuid::max()));
+    fixture.promote(&store).unwrap();
+    let missing = fixture.files().missing_disks(&fixture.vm).unwrap();
+    assert_eq!(Vec::from_iter(missing.iter().map(|it| it.name_or_root().to_string())), ["b", "c"]);
+    assert_eq!(kept_disks(&fixture), ["b"]);
+}
+
+#[test]
+fn replica_of_release_0_2_is_promoted() {
+    let fixture = StoreFixture::new();
+    let new = store_both_disks(&fixture).manifest(fixture.vm.id).unwrap().unwrap();
+    let old = record::encode(1, &(new.at, new.received_at, new.point, new.files)).unwrap();
+    fs::write(fixture.files().replica_dirs(fixture.vm.id)[0].join(MANIFEST), old).unwrap();
+    fixture.promote(&fixture.store()).unwrap();
+    assert_eq!(fs::read_to_string(fixture.disk("b")).unwrap(), "b");
+}
+
+#[test]
 fn promotion_keeps_a_detached_disk() {
     let mut fixture = StoreFixture::new();
     let store = store_both_disks(&fixture);
@@ -328,13 +357,15 @@ fn committed_patches_reach_all_disks_before_a_failover() {
     store.publish(vm, Timestamp(1), &both, WHOLE).unwrap();
     receive(true, "write -P 2 0 64k");
     let point = ObjectId::from_uuid(Uuid::from_u128(2));
-    let publish = |parent| store.publish(vm, Timestamp(2), &both, ReplicaVersion { point, parent });
+    let publish = |parent| {
+        store.publish(vm, Timestamp(2), &both, (ReplicaVersion { point, parent }, WHOLE.1))
+    };
     let refused = publish(Some(ObjectId::from_uuid(Uuid::nil()))).unwrap_err().to_string();
     assert!(refused.contains("another version"), "{refused}");
     // A lock on the second disk interrupts the update after the first one.
     let lock = crate::disk::nbd::QemuNbd::read_only(&dir.join(numbered(1, &both[1])).into(), None)
         .unwrap();
-    publish(Some(WHOLE.point)).unwrap_err();
+    publish(Some(WHOLE.0.point)).unwrap_err();
     let store = fixture.store();
     assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { point: None, .. })));
     fixture.promote(&store).expect_err("the disks are from different times");

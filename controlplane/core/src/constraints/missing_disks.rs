@@ -71,12 +71,14 @@ pub(crate) fn obvious_source(state: &State, vm: &Vm) -> Option<DiskSource> {
 pub(crate) fn backup_of_missing<'a>(state: &'a State, vm: &Vm) -> Option<(&'a Backup, Vec<Name>)> {
     let backup = state.latest_backup(vm.meta.id).filter(|it| it.meta.project == vm.meta.project)?;
     let metadata = backup.status.metadata.as_ref()?;
-    // A smaller disk or another volume has only taken the name of the disk in the backup.
+    // Release 0.2.0 assigned no ids. Only its size or volume shows that a disk took the name of another.
     let is_same_disk = |saved: &&BackupDisk| {
         let [current, earlier] = [&vm.spec.disks, &metadata.spec.disks]
             .map(|disks| disks.iter().find(|disk| disk.name == saved.name));
-        current
-            .is_none_or(|it| it.size >= saved.size && it.volume == earlier.and_then(|it| it.volume))
+        vm.status.disk_ids.is_same_disk(&metadata.disk_ids, &saved.name)
+            && current.is_none_or(|it| {
+                it.size >= saved.size && it.volume == earlier.and_then(|it| it.volume)
+            })
     };
     let saved = metadata.disks.iter().filter(is_same_disk).map(|disk| &disk.name);
     let disks = Vec::from_iter(saved.filter(|name| vm.missing_disks().contains(name)).cloned());

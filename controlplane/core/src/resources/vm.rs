@@ -24,6 +24,7 @@ use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::image::ImageBoot;
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
     DiskOrigin, DiskRetention, LocalOverride, OneShotAction, OneShotKind, PlatformPin, StopMode,
@@ -272,6 +273,8 @@ pub struct StoredVmStatus {
     /// See [`DesiredVm::disks_created`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disks_created: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_ids: DiskIds,
     /// Whether the VM's host is being replaced, so that missing disks come from their newest copy
     /// without another request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -386,6 +389,7 @@ impl Default for StoredVmStatus {
             rollbacks: 0,
             origin: DiskOrigin::Image,
             disks_created: false,
+            disk_ids: DiskIds::default(),
             recovers_disks: false,
             restore: None,
             keeps_disks: false,
@@ -751,6 +755,7 @@ impl Vm {
                 .map(|kind| OneShotAction { number: self.status.actions, kind }),
             origin: self.status.origin,
             disks_created: self.status.disks_created,
+            disk_ids: self.status.disk_ids.clone(),
             restore: self.status.restore.clone(),
             ports: self.status.ports.clone(),
             cluster_move: None,

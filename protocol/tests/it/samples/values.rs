@@ -10,6 +10,7 @@ use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::migration::{MigrationRole, MigrationTarget};
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile, ManifestFile};
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationInterval};
 use novacron_protocol::storage::volume::Volume;
@@ -235,6 +236,7 @@ pub(super) fn desired_set() -> DesiredSet {
         dedicated: None,
         preempted: false,
         disks_created: false,
+        disk_ids: DiskIds::default(),
         rollbacks: 0,
         epoch: 0,
         disk_move: None,

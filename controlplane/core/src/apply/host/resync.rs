@@ -297,6 +297,7 @@ impl Transaction<'_> {
             claim: held.claim,
             origin: held.origin,
             disks_created: held.disks_created,
+            disk_ids: held.disk_ids.clone(),
             restore: held.restore.clone(),
             ports: held.ports.clone(),
             is_stale_copy: held.target == TargetState::Absent

@@ -10,6 +10,7 @@ use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::scheduling::policy::SchedulingPolicySpec;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, Digest, ImageId, Timestamp, VcpuCount};
 use serde::de::DeserializeOwned;
@@ -89,6 +90,7 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
                 name: x,
                 spec: vm,
                 pin: None,
+                disk_ids: DiskIds::default(),
                 starts: true,
                 delay_s: 0,
                 host: None,
@@ -133,6 +135,7 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
             let metadata = BackupMetadata {
                 addresses: [].into(),
                 sequence: None,
+                disk_ids: DiskIds::default(),
                 origin: origin.clone(),
                 taken_at: Timestamp(0),
                 point: parse(ID),

@@ -112,6 +112,7 @@ impl Transaction<'_> {
         (new.epoch, new.rollbacks) = (old.epoch, old.rollbacks);
         // A disk that the entry lacks is missing, and must not be created empty.
         new.disks_created = old.disks_created || old.origin != DiskOrigin::Image;
+        new.disk_ids.clone_from(&old.disk_ids);
     }
 
     fn check_host(&self, vm: &Vm, host: HostId) -> Result<(), Rejection> {

@@ -81,7 +81,8 @@ impl Transaction<'_> {
         };
         let Some(vm) = self.vm(id).filter(is_open) else { return };
         // An order to create or exchange disks must not outlive its operation.
-        let is_withdrawn = state == VmState::Failed && vm.status.origin != DiskOrigin::Replica;
+        let is_withdrawn = state == VmState::Failed
+            && (vm.status.origin != DiskOrigin::Replica || !vm.missing_disks().is_empty());
         let is_copy =
             matches!(vm.status.origin, DiskOrigin::Vm(_) | DiskOrigin::Trash(_, TrashUse::Copy));
         if state == VmState::Failed && is_copy {

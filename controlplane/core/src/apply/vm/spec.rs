@@ -122,7 +122,8 @@ impl Transaction<'_> {
         self.check_volumes(vm, spec, &vm.spec.disks, vm.status.host)?;
         self.check_mac_addresses(vm, spec, &vm.spec.networks)?;
         let detached = disk_names_not_in(&vm.spec.disks, &spec.disks);
-        self.check_disk_changes(vm, &disk_names_not_in(&spec.disks, &vm.spec.disks), &detached)?;
+        let attached = disk_names_not_in(&spec.disks, &vm.spec.disks);
+        self.check_disk_changes(vm, &attached, &detached)?;
         let effect = spec.effect_since(&vm.spec);
         if effect >= Some(ChangeEffect::Live) && vm.status.host.is_some() {
             self.admit(vm, VmRequest::ChangeHardware)?;
@@ -132,12 +133,10 @@ impl Transaction<'_> {
         (changed.status.boot, changed.status.media) = (boot, media);
         changed.status.ports = self.plan_ports(&changed, Some(vm))?;
         self.check_released_addresses(vm, &changed)?;
-        // The host may have taken a snapshot that it has not reported yet.
-        if !self.is_from_0_2 && vm.status.host.is_some() {
-            let networks = vm.status.ports.iter().map(|port| ResourceId::Network(port.network));
-            let images =
-                vm.spec.cdroms.iter().filter_map(|drive| drive.image).map(ResourceId::Image);
-            changed.status.snapshot_needs.extend(networks.chain(images));
+        if !self.is_from_0_2 {
+            keep_snapshot_needs(vm, &mut changed);
+            changed.status.disk_ids.0.retain(|name, _| !detached.contains(name));
+            changed.status.disk_ids.0.extend(attached.into_iter().map(|name| (name, operation)));
         }
         changed = changed.measured();
         changed.status.held_memory = ByteCount::ZERO;
@@ -283,6 +282,15 @@ impl Transaction<'_> {
             .on("disks"));
         }
         Ok(())
+    }
+}
+
+/// The host may have taken a snapshot of `vm` that it has not reported yet.
+fn keep_snapshot_needs(vm: &Vm, changed: &mut Vm) {
+    if vm.status.host.is_some() {
+        let networks = vm.status.ports.iter().map(|port| ResourceId::Network(port.network));
+        let images = vm.spec.cdroms.iter().filter_map(|drive| drive.image).map(ResourceId::Image);
+        changed.status.snapshot_needs.extend(networks.chain(images));
     }
 }
 

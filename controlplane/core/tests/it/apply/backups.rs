@@ -22,6 +22,7 @@ use novacron_protocol::backup::repository::{
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::{HaPolicy, VmSpec, VmState};
 use novacron_protocol::{ObjectId, Timestamp};
 
@@ -73,6 +74,7 @@ pub(super) fn metadata(request: &DesiredBackup) -> BackupMetadata {
         origin: request.origin.clone(),
         taken_at: request.origin.started_at,
         sequence: None,
+        disk_ids: DiskIds::default(),
         addresses: [].into(),
         point: request.manifest,
         spec: *new_vm(1, "db").spec,

@@ -45,6 +45,7 @@ fn with_copies(copies: &[DiskSource]) -> Fixture {
         }
         let mut metadata = Box::new(metadata(&request));
         metadata.disks = BOTH.iter().map(|disk| BackupDisk { name: name(disk), size }).collect();
+        metadata.disk_ids = status(&lab).disk_ids.clone();
         let outcome = BackupOutcome::Complete { metadata, statistics: BackupStatistics::default() };
         let report = Box::new(BackupReport { request, outcome });
         lab.apply(BackupCommand::Record { host: host(1), report }).unwrap();
@@ -60,7 +61,8 @@ fn report_with(lab: &mut Fixture, change: impl FnOnce(&mut ObservedVm)) {
     let generation = status(lab).revision;
     let mut report = ObservedVm::new(vm(1), generation, VmState::Failed);
     change(&mut report);
-    lab.apply(HostCommand::Observe { host: host(1), generation, vms: vec![report] }).unwrap();
+    let host = status(lab).host.unwrap();
+    lab.apply(HostCommand::Observe { host, generation, vms: vec![report] }).unwrap();
 }
 
 fn lose(lab: &mut Fixture, disks: &[&str]) {
@@ -233,4 +235,33 @@ fn replica_from_the_future_is_no_obvious_choice() {
     assert_eq!(run_leader(&mut lab), None);
     recover(&mut lab, Replica).unwrap();
     assert!(lab.state.latest_backup(vm(1)).unwrap().spec.protected);
+}
+
+#[test]
+fn backup_is_not_offered_for_a_new_disk_with_an_old_name() {
+    let mut lab = with_copies(&[Backup]);
+    let whole = lab.state.vm(vm(1)).unwrap().spec.clone();
+    let mut detached = whole.clone();
+    detached.disks.pop();
+    for (spec, number) in [(detached, 3), (whole, 4)] {
+        lab.edit(1, spec, number).unwrap();
+        report_with(&mut lab, |report| {
+            (report.state, report.defined, report.actions) = (VmState::Running, report.revision, 9);
+        });
+    }
+    lose(&mut lab, &["data"]);
+    assert!(recover(&mut lab, Backup).unwrap_err().to_string().contains("no complete backup"));
+}
+
+#[test]
+fn disk_that_the_replica_lacks_comes_from_the_backup() {
+    let mut lab = with_copies(&[Replica, Backup]);
+    lose(&mut lab, BOTH);
+    recover(&mut lab, Replica).unwrap();
+    // The first report ends the promotion.
+    for _ in 0..2 {
+        lose(&mut lab, &["data"]);
+    }
+    recover(&mut lab, Backup).unwrap();
+    assert_eq!(end_restore(&mut lab, None), ["data"]);
 }

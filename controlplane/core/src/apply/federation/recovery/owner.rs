@@ -343,6 +343,7 @@ pub(super) fn definition_of(vm: &Vm, delay_s: u16) -> PlanVm {
         name: vm.meta.name.clone(),
         spec: vm.spec.clone(),
         pin: vm.status.pin.clone(),
+        disk_ids: vm.status.disk_ids.clone(),
         starts: vm.status.target != TargetState::Stopped,
         delay_s,
         host: vm.status.host,

@@ -192,6 +192,7 @@ impl Transaction<'_> {
         };
         let mut vm = self.check_new_vm(&new)?;
         vm.status.pin.clone_from(&from.pin);
+        vm.status.disk_ids.clone_from(&from.disk_ids);
         Ok(vm)
     }
 
