@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
+use novacron_protocol::storage::missing::TPM_STATE;
 use novacron_protocol::storage::trash::TrashUse;
 use novacron_protocol::vm::{DiskOrigin, OneShotKind};
 use novacron_protocol::wire::desired::DesiredVm;
@@ -19,7 +20,7 @@ use crate::backend::PoolDisk;
 use crate::backup::restore::Restorer;
 use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
-use crate::disk::StorageResult;
+use crate::disk::{StorageError, StorageResult};
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::journal::signature::SignatureVerifier;
 use crate::migration::MigrationSource;
@@ -162,6 +163,9 @@ impl Executor {
                         HypervisorError::Refused(format!("cannot update the VM's files: {error}"))
                     })?;
                     let started = hypervisor.start(vm).map_err(retry_if_locked);
+                    if let Err(error) = copier.vms.record_tpm(vm) {
+                        tracing::warn!(%vm, %error, "cannot record that the TPM has state");
+                    }
                     saved_guest::after_start(&copier.vms, hypervisor, vm, started)
                 });
             }
@@ -414,9 +418,16 @@ fn retry_if_locked(error: HypervisorError) -> HypervisorError {
 /// Reports all missing disks of `vm` at once, and before any image is downloaded.
 fn check_disks(vms: &VmFiles, vm: &DesiredVm) -> StorageResult<TaskOutcome> {
     let missing = vms.missing_disks(vm)?;
-    Ok(missing.first().map_or(TaskOutcome::Done, |first| TaskOutcome::DisksMissing {
-        disks: missing.iter().map(PoolDisk::name_or_root).collect(),
-        reason: lost_disk(first).to_string(),
+    let lost_tpm = match vms.check_tpm_not_lost(vm) {
+        Err(lost @ StorageError::Refused(_)) => Some(lost),
+        other => other.map(|()| None)?,
+    };
+    let tpm = lost_tpm.as_ref().map(|_| TPM_STATE.clone());
+    let disks = missing.iter().map(PoolDisk::name_or_root).chain(tpm).collect();
+    let first = missing.first().map(lost_disk).or(lost_tpm);
+    Ok(first.map_or(TaskOutcome::Done, |it| TaskOutcome::DisksMissing {
+        disks,
+        reason: it.to_string(),
     }))
 }
 

@@ -33,7 +33,9 @@ use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
-use novacron_protocol::vm::{CdDrive, CloudInit, DataDisk, DiskRetention, Nic, OsProfile};
+use novacron_protocol::vm::{
+    CdDrive, CloudInit, DataDisk, DiskOrigin, DiskRetention, Nic, OsProfile,
+};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
@@ -132,6 +134,13 @@ impl VmFiles {
         // A reinstalled host no longer knows which data disks it had, so it must assume all.
         let has_lost_records = vm.disks_created && !self.of(vm.id).is_dir();
         self.add_pools(vm.id, &pools).map_err(disk)?;
+        // In the other cases, the TPM state is about to arrive if there is any.
+        let was_here = vm.origin == DiskOrigin::Image
+            && vm.migration_role.is_resident()
+            && self.shared_pools(vm).is_empty();
+        if has_lost_records && was_here && vm.spec.platform().tpm {
+            self.expect_tpm(vm.id).map_err(disk)?;
+        }
         if has_lost_records { self.expect_data_disks(vm) } else { Ok(()) }
     }
 
@@ -313,6 +322,7 @@ impl VmFiles {
     /// Creates the VM's files, with `base` as the root disk's backing image.
     fn make_on(&self, vm: &DesiredVm, base: Option<(ImageFile, PathBuf)>) -> StorageResult<()> {
         let dir = self.of(vm.id);
+        self.check_tpm_not_lost(vm)?;
         rotate_console_log(&dir.join(CONSOLE)).map_err(disk)?;
         if is_incoming(vm) && !self.shared_pools(vm).is_empty() {
             self.mark_state_current(vm)?;

@@ -8,8 +8,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::codec::CodecError;
-use crate::encoding::tagged;
-use crate::encoding::tagged::is_default;
+use crate::encoding::tagged::{self, is_default};
 use crate::limits::{COMMAND_BYTES_MAX, DISKS_MAX, TEXT_LEN_MAX};
 use crate::storage::image::ImageBoot;
 use crate::storage::missing::DiskIds;

@@ -1,6 +1,7 @@
 //! Disks that a VM once had and that its host no longer finds, and what can replace them.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -38,7 +39,7 @@ pub enum DiskSource {
 /// The disks for which a VM is waiting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MissingDisks {
-    /// `root`, or the names of data disks.
+    /// `root`, the names of data disks, or `tpm-state` for the permanent state of the TPM.
     pub disks: Vec<Name>,
     /// The ways to go on, with the newest data first.
     pub options: Vec<DiskRecoveryOption>,
@@ -55,6 +56,10 @@ pub struct DiskRecoveryOption {
     /// Why that is not possible now.
     pub obstacle: Option<String>,
 }
+
+/// The name under which the permanent state of a VM's TPM counts among its missing disks.
+pub static TPM_STATE: LazyLock<Name> =
+    LazyLock::new(|| "tpm-state".parse().expect("the name is valid"));
 
 /// Names one or more disks in a message, as in `disk root` or `disks root, data`.
 pub fn name_disks(disks: &[Name]) -> String {

@@ -424,6 +424,9 @@ impl VmSpec {
             if self.image.is_some() && disk.name.as_str() == "root" {
                 errors.push(&format!("disks/{at}/name"), "`root` is reserved for the root disk");
             }
+            if self.platform().tpm && disk.name.as_str() == "tpm-state" {
+                errors.push(&format!("disks/{at}/name"), "`tpm-state` is reserved for the TPM");
+            }
             let serial = serial_of(&disk.name);
             if self.disks[..at].iter().any(|other| serial_of(&other.name) == serial) {
                 let text = format!("another disk has the same serial number, {serial}");

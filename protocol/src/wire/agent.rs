@@ -10,8 +10,8 @@ use crate::encoding::codec::{self, CodecError};
 use crate::encoding::tagged;
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
-    CAP_MIN, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX, DISKS_MAX,
-    FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX, NETWORK_ERROR_LEN_MAX,
+    CAP_MIN, COMMAND_BYTES_MAX, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX,
+    DISKS_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX, NETWORK_ERROR_LEN_MAX,
     NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
     POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
     REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, TRASH_LISTING_BYTES_MAX,
@@ -103,7 +103,7 @@ impl HostReport {
                 RESTORE_ERROR_LEN_MAX,
             )?;
             check_count("addresses", vm.addresses.len(), VM_ADDRESSES_MAX)?;
-            check_count("missing disks", vm.missing_disks.len(), DISKS_MAX + 1)?;
+            check_count("missing disks", vm.missing_disks.len(), DISKS_MAX + 2)?;
             match &vm.migration_outcome {
                 Some(MigrationOutcome::Aborted { reason, .. }) => check_text(reason),
                 Some(MigrationOutcome::Completed { .. }) | None => Ok(()),
@@ -112,13 +112,25 @@ impl HostReport {
     }
 }
 
+/// Returns the bytes that the encoded trash may take, so that `inventory` fits into a Raft entry.
+pub fn trash_room(inventory: &HostInventory) -> usize {
+    let rest = tagged::encoded_len(&HostInventory { trash: Vec::new(), ..inventory.clone() });
+    COMMAND_BYTES_MAX.saturating_sub(rest + TEXT_LEN_MAX).min(TRASH_LISTING_BYTES_MAX)
+}
+
 /// Checks that an inventory is small enough for a Raft entry.
 pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgentError> {
     check_text(&inventory.agent_version)?;
     check_text(&inventory.hypervisor)?;
     check_text(&inventory.cpu.architecture)?;
     check_count("volumes", inventory.volumes.len(), VOLUMES_PER_HOST_MAX)?;
-    check_count("bytes of trash", tagged::encoded_len(&inventory.trash), TRASH_LISTING_BYTES_MAX)?;
+    if !inventory.trash.is_empty() {
+        check_count(
+            "bytes of trash",
+            tagged::encoded_len(&inventory.trash),
+            trash_room(inventory),
+        )?;
+    }
     check_count("pools", inventory.pools.len().max(inventory.pool_reports.len()), POOLS_MAX)?;
     for report in &inventory.pool_reports {
         check_count("error bytes", report.message.len(), POOL_MESSAGE_LEN_MAX)?;
@@ -327,11 +339,10 @@ mod tests {
         };
         let [volumes, pools, networks] = [VOLUMES_PER_HOST_MAX, POOLS_MAX, NETWORKS_PER_HOST_MAX];
         let largest = frame(volumes, pools, networks);
-        assert!(FromAgent::from_frame(&largest).is_ok());
-        assert!(
-            largest.len() + TRASH_LISTING_BYTES_MAX + 8 * TEXT_LEN_MAX
-                < crate::limits::COMMAND_BYTES_MAX
-        );
+        let Ok(FromAgent::Inventory(inventory)) = FromAgent::from_frame(&largest) else {
+            panic!("it is rejected")
+        };
+        assert!(largest.len() + trash_room(&inventory).max(8 * TEXT_LEN_MAX) < COMMAND_BYTES_MAX);
         let error = |frame: Vec<u8>| FromAgent::from_frame(&frame).unwrap_err();
         assert_eq!(error(frame(volumes + 1, 0, 0)), one_too_many("volumes", volumes + 1));
         assert_eq!(error(frame(0, pools + 1, 0)), one_too_many("pools", pools + 1));

@@ -169,7 +169,9 @@ impl VmFiles {
 
     /// Fails if any disk that the VM once had is missing.
     pub(crate) fn check_no_disk_lost(&self, vm: &DesiredVm) -> StorageResult<()> {
-        self.missing_disks(vm)?.first().map_or(Ok(()), |first| Err(lost_disk(first)))
+        self.missing_disks(vm)?
+            .first()
+            .map_or_else(|| self.check_tpm_not_lost(vm), |first| Err(lost_disk(first)))
     }
 
     /// Lists the disks that the VM once had, and that their available pools no longer hold.
@@ -259,6 +261,11 @@ impl VmFiles {
         if !self.of(source).is_dir() {
             let text = "cannot clone: the source VM is no longer on this host";
             return Err(StorageError::Refused(text.to_owned()));
+        }
+        if vm.spec.platform().tpm && self.is_tpm_lost(source) {
+            return Err(StorageError::Refused(
+                "cannot clone: the source VM's TPM state is missing".to_owned(),
+            ));
         }
         // Without its source, a disk of the clone would silently be empty. Only a disk that has
         // never existed is worth waiting for.

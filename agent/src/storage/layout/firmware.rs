@@ -9,13 +9,18 @@ use std::{fs, io};
 
 use bincode::{Decode, Encode};
 use novacron_protocol::encoding::record;
+use novacron_protocol::vm::DiskOrigin;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
-use super::{NVRAM, SNAPSHOTS, VmFiles};
+use super::{NVRAM, SNAPSHOTS, VmFiles, disk, is_incoming};
+use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, Fsync};
 
 /// Directory in which libvirt keeps the swtpm state of each domain, by UUID.
 pub(super) const SWTPM_DIR: &str = "/var/lib/libvirt/swtpm";
+/// Marks a VM whose TPM has had state. A reinstallation that spares the VM's directory loses that state.
+const HAS_TPM: &str = "has-tpm";
 const FORMAT: u16 = 1;
 /// Maximum number of reads of a file that keeps changing.
 const READS_MAX: usize = 100;
@@ -120,7 +125,41 @@ impl VmFiles {
 
     /// Removes the whole state directory, because libvirt sets up a new TPM only if it is missing.
     pub(super) fn remove_tpm(&self, vm: VmId) -> io::Result<()> {
+        files::remove(&self.of(vm).join(HAS_TPM))?;
         files::remove_all(&self.swtpm_dir.join(vm.to_string()))
+    }
+
+    /// Records that the VM's TPM has state, if that is so.
+    pub(crate) fn record_tpm(&self, vm: VmId) -> io::Result<()> {
+        let is_new = self.tpm_file(vm).exists() && !self.of(vm).join(HAS_TPM).exists();
+        if is_new && self.of(vm).is_dir() { self.expect_tpm(vm) } else { Ok(()) }
+    }
+
+    pub(super) fn expect_tpm(&self, vm: VmId) -> io::Result<()> {
+        files::replace(&self.of(vm).join(HAS_TPM), b"", Fsync::Yes)
+    }
+
+    pub(super) fn is_tpm_lost(&self, vm: VmId) -> bool {
+        self.of(vm).join(HAS_TPM).exists() && matches!(self.tpm_file(vm).try_exists(), Ok(false))
+    }
+
+    /// Fails with [`StorageError::Refused`] if the state of the VM's TPM is gone. A new TPM would lack
+    /// the keys of encrypted disks, and would displace the state in the replica and the backups.
+    pub(crate) fn check_tpm_not_lost(&self, vm: &DesiredVm) -> StorageResult<()> {
+        if !vm.spec.platform().tpm || is_incoming(vm) {
+            return Ok(());
+        }
+        self.record_tpm(vm.id).map_err(|error| StorageError::Unavailable(error.to_string()))?;
+        if !self.is_tpm_lost(vm.id) {
+            return Ok(());
+        }
+        if vm.origin == DiskOrigin::Recreated {
+            return self.remove_tpm(vm.id).map_err(disk);
+        }
+        Err(StorageError::Refused(format!(
+            "the TPM state is missing from {}; put it back, or see `novacron vm recover --help`",
+            self.tpm_file(vm.id).display()
+        )))
     }
 
     pub(super) fn tpm_file(&self, vm: VmId) -> PathBuf {

@@ -69,6 +69,7 @@ impl VmFiles {
         images: &ImageStore,
     ) -> StorageResult<Vec<(ReplicaFile, CopyPlan)>> {
         self.require_files(vm.id)?;
+        self.check_tpm_not_lost(vm)?;
         // Always create `<subdir>/<vm>` in the default storage directory, even if all disks are in
         // storage pools. A restarted agent looks for this directory to find the
         // copies that it must remove. It would miss a directory in a pool that is not mounted yet.

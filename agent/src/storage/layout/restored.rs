@@ -115,24 +115,25 @@ impl VmFiles {
     }
 
     fn install_in(&self, vm: VmId, pools: &[Option<Name>]) -> StorageResult<Vec<DiskLocation>> {
-        let mut installed = Vec::new();
+        let (mut installed, mut has_replaced) = (Vec::new(), false);
         if let Some(mut record) = self.read_restore(vm).map_err(disk)? {
             for (pool, file) in record.disks.iter().filter(|(pool, _)| pools.contains(pool)) {
                 let current = self.dirs.disk(pool.as_ref(), PoolKey::new(vm, file))?;
                 let staged = with_extension(&current, STAGED);
+                let old = with_extension(&current, &replaced(record.id));
                 if !record.is_installed && staged.exists()? {
                     if current.exists()? {
-                        let old = with_extension(&current, &replaced(record.id));
                         current.backend.rename(&current.key, &old.key)?;
                     }
                     current.backend.rename(&staged.key, &current.key)?;
                 }
+                has_replaced |= !record.is_installed && old.exists()?;
                 installed.push(current.location());
             }
             if !std::mem::replace(&mut record.is_installed, true) {
                 // Snapshots are stored in the disks that were replaced.
                 let paths = [SNAPSHOTS, SAVED_SNAPSHOTS].map(|name| self.of(vm).join(name));
-                for path in paths.iter().filter(|_| paths[1].exists()) {
+                for path in paths.iter().filter(|_| has_replaced && paths[1].exists()) {
                     let moved =
                         files::rename_durably(path, &path.with_extension(replaced(record.id)));
                     files::optional(moved).map_err(disk)?;

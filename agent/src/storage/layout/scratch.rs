@@ -53,6 +53,7 @@ impl VmFiles {
                 self.of(vm.id).display()
             ))
         })?;
+        self.check_tpm_not_lost(vm)?;
         let is_new = |data: &&DataDisk| {
             data.volume.is_none()
                 && vm.boot.as_ref().is_none_or(|boot| boot.data_disk(&data.name).is_none())

@@ -58,6 +58,15 @@ impl VmFiles {
         images: &ImageStore,
     ) -> StorageResult<()> {
         let pools = self.shared_pools(vm);
+        if let Some(pool) =
+            pools.first().filter(|_| vm.migration_role.is_resident() && self.is_tpm_lost(vm.id))
+        {
+            let _lock = self.lock_state(vm.id)?;
+            let tpm =
+                read_state(&*self.dirs.require(Some(pool))?, vm.id)?.and_then(|it| it.firmware.tpm);
+            let tpm = tpm.filter(|_| self.is_tpm_lost(vm.id));
+            tpm.map_or(Ok(()), |tpm| self.save_tpm(vm.id, &tpm)).map_err(failed)?;
+        }
         if pools.is_empty() || self.local_epoch(vm.id)? >= Some(vm.epoch) {
             return Ok(());
         }
@@ -134,6 +143,7 @@ impl VmFiles {
         if fs::read_to_string(&path).is_ok_and(|saved| saved == stamp) {
             return Ok(());
         }
+        self.record_tpm(vm.id).map_err(failed)?;
         let firmware = self.firmware(vm.id).map_err(failed)?;
         let mut snapshot_firmware = Vec::new();
         for (name, path) in self.snapshot_firmware_files(vm.id).map_err(failed)? {

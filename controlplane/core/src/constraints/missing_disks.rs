@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use novacron_protocol::backup::catalog::BackupDisk;
 use novacron_protocol::storage::missing::{
-    DiskRecoveryOption, DiskSource, MissingDisks, name_disks,
+    DiskRecoveryOption, DiskSource, MissingDisks, TPM_STATE, name_disks,
 };
 use novacron_protocol::{HostId, Name, Timestamp};
 
@@ -81,6 +81,7 @@ pub(crate) fn backup_of_missing<'a>(state: &'a State, vm: &Vm) -> Option<(&'a Ba
             })
     };
     let saved = metadata.disks.iter().filter(is_same_disk).map(|disk| &disk.name);
+    let saved = saved.chain(metadata.spec.platform().tpm.then_some(&*TPM_STATE));
     let disks = Vec::from_iter(saved.filter(|name| vm.missing_disks().contains(name)).cloned());
     (!disks.is_empty()).then_some((backup, disks))
 }

@@ -24,7 +24,7 @@ use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::image::ImageBoot;
-use novacron_protocol::storage::missing::DiskIds;
+use novacron_protocol::storage::missing::{DiskIds, TPM_STATE};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
     DiskOrigin, DiskRetention, LocalOverride, OneShotAction, OneShotKind, PlatformPin, StopMode,
@@ -273,7 +273,7 @@ pub struct StoredVmStatus {
     /// See [`DesiredVm::disks_created`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disks_created: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "tagged::is_default")]
     pub disk_ids: DiskIds,
     /// Whether the VM's host is being replaced, so that missing disks come from their newest copy
     /// without another request.
@@ -536,7 +536,8 @@ impl Vm {
     /// Whether the VM has no disks besides the missing ones.
     pub(crate) fn misses_all_disks(&self) -> bool {
         let has_root = self.status.boot.as_ref().and_then(ImageBoot::disk).is_some();
-        self.missing_disks().len() == self.spec.disks.len() + usize::from(has_root)
+        self.missing_disks().iter().filter(|name| **name != *TPM_STATE).count()
+            == self.spec.disks.len() + usize::from(has_root)
     }
 
     /// Whether the running guest's hardware differs from the spec.

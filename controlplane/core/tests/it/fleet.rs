@@ -210,7 +210,7 @@ fn largest_reports_fit_into_commands() {
     let seen = lab.state.vms_on(host(1)).map(|vm| ObservedVm {
         reason: text.clone(),
         action_failure: text.clone(),
-        missing_disks: vec![fixture::name(&text[..NAME_LEN_MAX]); DISKS_MAX + 1],
+        missing_disks: vec![fixture::name(&text[..NAME_LEN_MAX]); DISKS_MAX + 2],
         migration_outcome: Some(MigrationOutcome::Aborted { attempt: 1, reason: text.clone() }),
         ..ObservedVm::new(vm.meta.id, vm.status.revision, VmState::Failed)
     });

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use novacron_tests::lab::agent::Host;
-use novacron_tests::lab::hypervisor::virsh;
-use novacron_tests::lab::testing::TWO_HOSTS;
-use novacron_tests::lab::{Lab, process};
+use novacron_tests::lab::hypervisor::{Driver, virsh};
+use novacron_tests::lab::testing::{self, CpuLoad, TWO_HOSTS};
+use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
+
+use super::safety::ensure_rejected;
 
 const LIMIT: Duration = Duration::from_secs(600);
 const BASE: &str = "name = 'box'\nimage = 'boot'\nmemory = '256MiB'\n";
@@ -88,6 +90,28 @@ fn firmware_state_is_reverted_cloned_and_kept_with_the_disks() -> Result<()> {
 }
 
 #[test]
+fn lost_tpm_state_is_not_replaced_silently() -> Result<()> {
+    let plan = Plan { name: "notpm".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        lab.add_repository()?;
+        lab.fleet().import_disk("boot", &lab.guest)?;
+        lab.create_vm(&format!("{BASE}tpm = true"))?;
+        run(lab, &["stop box --force"])?;
+        lab.cli().run_line("backup create box")?;
+        let [_, tpm] = state_files(lab, "box")?;
+        for from in ["backup", "empty"] {
+            fs::remove_dir_all(tpm.ancestors().nth(2).context("no directory")?)?;
+            for request in ["backup create box", "vm clone box twin", "vm start box"] {
+                ensure_rejected(lab.cli().run_line(request), "TPM state is missing")?;
+            }
+            run(lab, &[&format!("recover box --from {from}"), "stop box --force"])?;
+            ensure!(tpm.exists());
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn checkpoints_of_a_backup_tool_do_not_block_snapshots() -> Result<()> {
     TWO_HOSTS.run(|lab| {
         lab.fleet().import_disk("boot", &lab.guest)?;
@@ -114,9 +138,6 @@ mod long {
     use std::os::unix::fs::OpenOptionsExt as _;
 
     use novacron_protocol::vm::VmStatus;
-    use novacron_tests::lab::Plan;
-    use novacron_tests::lab::hypervisor::Driver;
-    use novacron_tests::lab::testing::{self, CpuLoad};
     use rustix::fs::OFlags;
 
     use super::*;
