@@ -15,6 +15,8 @@ use novacron_agent::network::service;
 use novacron_agent::runtime;
 use novacron_agent::runtime::check::{self, CheckStatus};
 use novacron_daemon::{log, systemd};
+use novacron_protocol::DialAddress;
+use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::join_token::JoinToken;
 
 /// Run the VMs that the NovaCron control plane assigns to this host
@@ -45,6 +47,13 @@ enum Command {
         again: bool,
         /// Authenticate with this join token from `novacron token create --role host`
         token: String,
+    },
+    /// Follow the cluster's only member to a new address; takes effect when the agent restarts
+    SetMemberAddress {
+        #[command(flatten)]
+        config: ConfigFile,
+        /// Connect to this IP address or DNS name, with port
+        address: DialAddress,
     },
     /// Run the agent until SIGTERM; VMs keep running unless the host is shutting down
     Run {
@@ -117,6 +126,16 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             let entry = if again { JoinMode::Rejoin } else { JoinMode::First };
             let joined = in_runtime(join::join(&config, &token, entry))?.context("cannot join")?;
             println!("joined cluster {} as host {} ({})", joined.cluster, joined.name, joined.host);
+            Ok(())
+        }
+        Command::SetMemberAddress { config, address } => {
+            let mut file = MembersFile::open(&config.load()?.data_dir)?;
+            let &[MemberAddress { id, .. }] = file.list() else {
+                anyhow::bail!(
+                    "this host knows several members; use `join --again` if it reaches none"
+                );
+            };
+            file.replace(&[MemberAddress { id, cluster: address }])?;
             Ok(())
         }
         Command::Run { config } => {

@@ -11,7 +11,7 @@ use clap::{Parser, Subcommand};
 use novacron_archive::BackupKey;
 use novacron_archive::key::KeyPurpose;
 use novacron_controlplane::config::Config;
-use novacron_controlplane::node::recover::QuorumRecovery;
+use novacron_controlplane::node::recover::{self, QuorumRecovery};
 use novacron_controlplane::node::run::MemberError;
 use novacron_controlplane::node::{bootstrap, recover_admin, restore, run};
 use novacron_daemon::{Clock, log};
@@ -64,6 +64,10 @@ enum MemberCommand {
         #[arg(long, value_name = "CLUSTER")]
         accept_data_loss_in: Option<Name>,
     },
+    /// Move the cluster's only member to the addresses in its configuration
+    ///
+    /// Stop the member first. Nothing is lost, and VMs are not affected.
+    SetAddress,
     /// Regain access after all administrator credentials are lost
     ///
     /// The member must be running and have quorum. Writes a new token to admin.toml in its data
@@ -129,6 +133,7 @@ fn execute(config_path: &Path, command: MemberCommand) -> anyhow::Result<()> {
         MemberCommand::Recover { accept_data_loss_in } => {
             recover(config_path, accept_data_loss_in.as_ref())
         }
+        MemberCommand::SetAddress => set_address(config_path),
         MemberCommand::RecoverAdmin { user } => recover_admin(config_path, &user),
         MemberCommand::Restore { backup, key_file, to_index } => {
             restore(config_path, &backup, key_file.as_deref(), to_index)
@@ -184,6 +189,19 @@ fn recover(config_path: &Path, confirmed: Option<&Name>) -> anyhow::Result<()> {
     println!("{} is the only voter of {} now. Next:", plan.member, plan.cluster);
     println!("  systemctl start novacron-controlplane");
     println!("  novacron member add        # for each new member, until there are three");
+    Ok(())
+}
+
+fn set_address(config_path: &Path) -> anyhow::Result<()> {
+    let config = load(config_path)?;
+    recover::set_address(&config, &Clock::start()).context("cannot change the address")?;
+    let addresses = config.addresses()?;
+    println!(
+        "The API is at https://{} now. Start the member, and run on each host:",
+        addresses.api
+    );
+    println!("  novacron-agent set-member-address {}", addresses.cluster);
+    println!("  systemctl restart novacron-agent");
     Ok(())
 }
 

@@ -173,6 +173,9 @@ impl Transaction<'_> {
             C::SetAutopilot { remove_dead_after } => self.set_autopilot(*remove_dead_after),
             C::TransferLeadership { to } => self.transfer_leadership(*to),
             C::Recover { survivor, last } => self.recover(*survivor, *last),
+            C::SetMemberAddresses { member, addresses } => {
+                self.set_member_addresses(*member, addresses)
+            }
             C::Disarm { reason } => self.disarm(reason),
             C::Arm => self.arm(),
             C::SetRecoveryKey { public_key } => Ok(self.set_recovery_key(public_key)),

@@ -116,12 +116,8 @@ impl FirstMember {
         id: MemberId,
         admin: &str,
     ) -> Result<Self, BootstrapError> {
-        let (addresses, request) = (config.addresses()?, KeyRequest::generate()?);
-        let names = [&addresses.cluster, &addresses.api];
-        let signed = authority.sign_member(request.csr(), id, &names, config.certificate_ttl())?;
-        let key = key_digest(request.csr())?;
-        let identity = request.into_identity_with(&signed, authority.trust().clone())?;
-        let member = Manifest::new(id, config.member_name()?, MemberSpec { addresses, key });
+        let (identity, spec) = certify(config, &authority, id)?;
+        let member = Manifest::new(id, config.member_name()?, spec);
         let (admin, token) = BearerToken::for_new_admin(admin.parse().map_err(unexpected)?);
         Ok(Self { member, admin, token, authority, identity })
     }
@@ -143,6 +139,36 @@ impl FirstMember {
         self.identity.save(dir)?;
         Ok(context)
     }
+}
+
+/// Generates a key for member `id`, and a certificate for the addresses in `config`.
+fn certify(
+    config: &Config,
+    authority: &ClusterAuthority,
+    id: MemberId,
+) -> Result<(Identity, MemberSpec), BootstrapError> {
+    let (addresses, request) = (config.addresses()?, KeyRequest::generate()?);
+    let names = [&addresses.cluster, &addresses.api];
+    let signed = authority.sign_member(request.csr(), id, &names, config.certificate_ttl())?;
+    let key = key_digest(request.csr())?;
+    Ok((
+        request.into_identity_with(&signed, authority.trust().clone())?,
+        MemberSpec { addresses, key },
+    ))
+}
+
+/// Updates the certificate of member `id`, and any `admin.toml`, to the addresses in `config`.
+pub(super) fn renew_credentials(
+    config: &Config,
+    id: MemberId,
+    old_api: &DialAddress,
+) -> Result<(), BootstrapError> {
+    let (dir, context) = (&config.data_dir, admin_context_path(&config.data_dir));
+    let (identity, spec) = certify(config, &ClusterAuthority::load(dir)?, id)?;
+    identity.save(dir)?;
+    let Ok(text) = fs::read_to_string(&context) else { return Ok(()) };
+    let [old, new] = [old_api, &spec.addresses.api].map(|api| format!("\"https://{api}\""));
+    write_file(&context, text.replace(&old, &new).as_bytes())
 }
 
 /// Writes the CLI context file `admin.toml` in `dir`, and returns its path.

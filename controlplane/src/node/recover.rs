@@ -6,6 +6,8 @@
 //!
 //! It also raises the Raft term by a large amount. Agents follow the highest term, so they prefer
 //! this member even if the old members come back.
+//!
+//! `novacron-controlplane set-address` replaces the log of a cluster's only member in the same way.
 
 use std::fmt;
 use std::time::Duration;
@@ -108,11 +110,7 @@ impl QuorumRecovery {
     /// # Errors
     /// If the log is locked or unreadable, or recovery is unnecessary.
     pub async fn examine(config: &Config, clock: &Clock) -> Result<Self, RecoverError> {
-        let dir = &config.data_dir;
-        removal::check(dir)?;
-        let identity = Identity::load(dir)?;
-        let Peer::Member(own) = identity.peer() else { return Err(RecoverError::NotAMember) };
-        let mut store = SegmentStore::open(&bootstrap::log_path(dir))?;
+        let (identity, own, mut store) = open_stopped(config)?;
         let loaded = store.load()?;
         let state = replay(&loaded)?;
         let (Some(cluster), Some(member)) = (state.cluster(), state.member(own)) else {
@@ -166,6 +164,34 @@ impl QuorumRecovery {
         bootstrap::clear_contacts(&config.data_dir)?;
         Ok(self.store.install_snapshot(&snapshot, hard_state)?)
     }
+}
+
+/// Gives the cluster's only member, which must be stopped, the addresses in `config` and a
+/// certificate for them. No data is lost, and an interrupted call can be repeated.
+///
+/// # Errors
+/// If the log is locked or unreadable, the cluster has other members, or a file cannot be written.
+pub fn set_address(config: &Config, clock: &Clock) -> Result<(), RecoverError> {
+    let (_, member, mut store) = open_stopped(config)?;
+    let loaded = store.load()?;
+    let (mut state, addresses) =
+        (replay(&loaded)?, config.addresses().map_err(BootstrapError::from)?);
+    let old_api = state.member(member).ok_or(RecoverError::Empty)?.spec.addresses.api.clone();
+    let command = ClusterCommand::SetMemberAddresses { member, addresses }.into();
+    state.apply(LogIndex(state.applied().0 + 1), &Envelope::system(clock.timestamp(), command))?;
+    bootstrap::renew_credentials(config, member, &old_api)?;
+    let term = Term(loaded.hard_state.term.0 + 1);
+    let (snapshot, hard_state) = StoredSnapshot::single_voter(&state, member, term)?;
+    Ok(store.install_snapshot(&snapshot, hard_state)?)
+}
+
+/// Locks the log of a stopped member.
+fn open_stopped(config: &Config) -> Result<(Identity, MemberId, SegmentStore), RecoverError> {
+    let dir = &config.data_dir;
+    removal::check(dir)?;
+    let identity = Identity::load(dir)?;
+    let Peer::Member(own) = identity.peer() else { return Err(RecoverError::NotAMember) };
+    Ok((identity, own, SegmentStore::open(&bootstrap::log_path(dir))?))
 }
 
 /// Rebuilds the cluster state from the snapshot and all Raft log entries. Entries beyond this

@@ -87,7 +87,7 @@ impl Host {
     /// # Errors
     /// If the agent's `join` command fails.
     pub fn join(&self, token: &str) -> Result<()> {
-        self.join_with(&[token])
+        self.setup("join", &[token])
     }
 
     /// Joins this host to the cluster again, although it has a certificate from an earlier join.
@@ -95,16 +95,20 @@ impl Host {
     /// # Errors
     /// If the agent's `join --again` command fails.
     pub fn join_again(&self, token: &str) -> Result<()> {
-        self.join_with(&["--again", token])
+        self.setup("join", &["--again", token])
     }
 
-    fn join_with(&self, args: &[&str]) -> Result<()> {
+    /// Runs the agent's subcommand `verb`.
+    ///
+    /// # Errors
+    /// If it fails.
+    pub fn setup(&self, verb: &str, args: &[&str]) -> Result<()> {
         let binary = self.binary.to_string_lossy();
         let config = self.config.to_string_lossy();
-        let args = [&["join", "--config", &config], args].concat();
+        let args = [&[verb, "--config", &config], args].concat();
         let mut command = self.space.command(&binary, &args)?;
         process::output(process::without_our_variables(&mut command))
-            .with_context(|| format!("enrol {}", self.name()))?;
+            .with_context(|| format!("{verb} on {}", self.name()))?;
         Ok(())
     }
 

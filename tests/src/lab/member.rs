@@ -63,6 +63,15 @@ impl Member {
         self.setup(&["join", token]).map(drop)
     }
 
+    /// Replaces the IP address `old` in the configuration, and runs `set-address`.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub fn set_address(&self, old: &str, new: &str) -> Result<String> {
+        fs::write(&self.config, fs::read_to_string(&self.config)?.replace(old, new))?;
+        self.setup(&["set-address"])
+    }
+
     /// Deletes the member's data directory.
     ///
     /// # Errors

@@ -117,7 +117,7 @@ fn port(host: u8) -> String {
     format!("h{host}")
 }
 
-const BRIDGE: &str = "br0";
+pub const BRIDGE: &str = "br0";
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@
 //! learner.
 
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::{LogIndex, MemberId, Millis, Timestamp};
 
 use crate::apply::lifecycle::Lifecycle;
@@ -130,6 +131,24 @@ impl Transaction<'_> {
             self.emit(kind, ResourceId::Member(*id), message);
         }
         Ok(Outcome::Done)
+    }
+
+    pub(crate) fn set_member_addresses(
+        &mut self,
+        id: MemberId,
+        addresses: &MemberAddresses,
+    ) -> ApplyResult {
+        let member = self.resources.members.require(id)?;
+        if let Some(other) = self.members().find(|other| other.meta.id != id) {
+            return Err(conflict!(
+                "the cluster also has {other}; use `novacron member add --replace`"
+            ));
+        }
+        let message =
+            format!("{member} moved to {}, and its API to {}", addresses.cluster, addresses.api);
+        self.modify::<MemberSpec, _>(id, |spec, _| spec.addresses = addresses.clone());
+        self.audit_system("set member address", message);
+        Ok(Outcome::Member(id))
     }
 
     pub(crate) fn set_autopilot(&mut self, remove_dead_after: Option<Millis>) -> ApplyResult {

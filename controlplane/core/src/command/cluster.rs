@@ -41,6 +41,8 @@ pub enum ClusterCommand {
     /// Makes `survivor` the only member after a permanent loss of quorum. `last` is the index of
     /// its last log entry. This command is applied offline, without Raft consensus.
     Recover { survivor: MemberId, last: LogIndex },
+    /// Moves the only member to other addresses. This command is applied offline too.
+    SetMemberAddresses { member: MemberId, addresses: MemberAddresses },
     /// Suspends automatic failover and self-fencing.
     Disarm { reason: String },
     /// Resumes automatic failover and self-fencing.
@@ -66,6 +68,7 @@ impl ClusterCommand {
             | Self::SetAutopilot { .. }
             | Self::TransferLeadership { .. }
             | Self::Recover { .. }
+            | Self::SetMemberAddresses { .. }
             | Self::Disarm { .. }
             | Self::Arm
             | Self::SetRecoveryKey { .. }

@@ -1,4 +1,5 @@
-//! Follows "Recover after losing every machine" in `docs/how-to/backups/control-plane.md`.
+//! Follows "Recover after losing every machine" in `docs/how-to/backups/control-plane.md`, and
+//! "Change a member's address" in `docs/how-to/members.md`.
 
 use std::fs;
 use std::process::Command;
@@ -8,9 +9,12 @@ use anyhow::{Result, ensure};
 use novacron_api::backup::BackupView;
 use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::network::BRIDGE;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Plan, agent, process};
 use novacron_tests::wait;
+
+use crate::guests::safety::ensure_rejected;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -72,5 +76,30 @@ fn repositories_and_the_recovery_key_bring_back_the_cluster_and_its_vms() -> Res
         let restored = host.vm_dir(&id).join("data-root.qcow2");
         process::output(Command::new("qemu-img").args(["compare", "-U", &copy]).arg(restored))
             .map(drop)
+    })
+}
+
+#[test]
+fn only_member_moves_to_a_new_address() -> Result<()> {
+    let plan = Plan { name: "readdr".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        lab.fleet().import_disk("sector", &lab.guest)?;
+        lab.cli().run_line("vm create db --image sector --memory 64MiB --stopped")?;
+        let cli = lab.cli().with_context(&lab.members[0].admin_context());
+        let [old, new] = [1, 2].map(|number| lab.network.subnet.member_address(number).to_string());
+        let (member, host) = (&mut lab.members[0], &mut lab.hosts[0]);
+        ensure_rejected(member.set_address(&old, &new), "must be stopped")?;
+        member.daemon.kill()?;
+        for (verb, address) in [("del", &old), ("add", &new)] {
+            lab.network.net.ip(&["addr", verb, &format!("{address}/24"), "dev", BRIDGE])?;
+        }
+        member.set_address(&old, &new)?;
+        member.daemon.start()?;
+        host.setup("set-member-address", &[&format!("{new}:7410")])?;
+        host.agent.stop(LIMIT)?;
+        host.agent.start()?;
+        wait::until("the API", LIMIT, || cli.run_line("vm start db").map(Some))?;
+        ensure!(cli.run_line("member list")?.contains(&new));
+        cli.run_line("audit verify").map(drop)
     })
 }

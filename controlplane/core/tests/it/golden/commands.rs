@@ -151,6 +151,14 @@ samples!(commands: Command {
     }),
     "remove-lost-host": Command::Host(HostCommand::RemoveLost { .. }) => Command::Host(HostCommand::RemoveLost { host: host(1) }),
     "disarm": Command::Cluster(ClusterCommand::Disarm { .. }) => Command::Cluster(ClusterCommand::Disarm { reason: "new switch".to_owned() }),
+    "set-member-addresses": Command::Cluster(ClusterCommand::SetMemberAddresses { .. }) =>
+        Command::Cluster(ClusterCommand::SetMemberAddresses {
+            member: MemberId(1),
+            addresses: novacron_protocol::wire::join::MemberAddresses {
+                cluster: ([192, 0, 2, 1], 7410).into(),
+                api: ([192, 0, 2, 1], 7411).into(),
+            },
+        }),
     "correct-time": Command::Cluster(ClusterCommand::CorrectTime { .. }) =>
         Command::Cluster(ClusterCommand::CorrectTime { to: Timestamp(5) }),
     "accept-restore": Command::Cluster(ClusterCommand::AcceptRestore { .. }) =>
