@@ -13,5 +13,6 @@ mod migrate;
 mod mixed_hosts;
 mod model;
 mod names;
+mod overlap;
 pub(crate) mod safety;
 mod upgrade;
