@@ -6,24 +6,30 @@ use std::time::Duration;
 use anyhow::Result;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Plan, process};
+use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
 
 use crate::backups::support::back_up;
 
 const LIMIT: Duration = Duration::from_secs(240);
 
+/// Adds the repository `$REPO`, and returns a function that runs scripts with `novacron` in the lab's directory.
+fn shell_in(lab: &Lab) -> Result<impl Fn(&str) -> Result<String> + use<>> {
+    let (repository, dir) = (lab.add_repository()?, lab.dir().to_owned());
+    lab.cli().write_wrapper(&dir.join("novacron"))?;
+    Ok(move |script: &str| {
+        let script = format!("PATH=$PWD:$PATH\n{script}");
+        process::output(
+            Command::new("sh").args(["-ec", &script]).current_dir(&dir).env("REPO", &repository),
+        )
+    })
+}
+
 #[test]
 fn files_and_disks_of_a_deleted_vm_are_recovered() -> Result<()> {
     let plan = Plan { name: "files".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
     testing::with_lab(plan, CpuLoad::High, |lab| {
-        let (repository, dir) = (lab.add_repository()?, lab.dir().to_owned());
-        lab.cli().write_wrapper(&dir.join("novacron"))?;
-        let shell = |script: &str| {
-            let script = format!("PATH=$PWD:$PATH\n{script}");
-            let mut shell = Command::new("sh");
-            process::output(shell.args(["-ec", &script]).current_dir(&dir).env("REPO", &repository))
-        };
+        let shell = shell_in(lab)?;
         let fails = |script: &str, cause: &str| {
             let stderr = shell(&format!("! {script} 2>&1")).unwrap();
             assert!(stderr.contains(cause), "{script}: {stderr}");
@@ -73,4 +79,58 @@ fn files_and_disks_of_a_deleted_vm_are_recovered() -> Result<()> {
         fails(&format!("{offline} export $REPO {id} broken.qcow2 --key-file key"), "damaged");
         shell("! ls -d broken*").map(drop)
     })
+}
+
+mod long {
+    use super::*;
+
+    /// Appends and renames without a pause. The tiny guest's agent freezes no file system.
+    const WORKLOAD: &str = "#!/bin/sh
+        mkdir /mnt; mount -t ext4 /dev/vda /mnt; cd /mnt/work
+        while :; do
+            n=$((n + 1)); echo line $n >>log; seq $n $((n + 999)) >new; mv new file$((n % 7))
+            dd if=/dev/null of=log conv=notrunc,fsync status=none
+        done &
+        echo WORKING";
+
+    /// Each disk costs a boot of the reader's VM. The captured disks therefore become the partitions of one
+    /// more backup, and only the last is also read directly. This machine's kernel gives the expected files.
+    const COMPARISON: &str = r#"
+        novacron repository key default >key; truncate -s 1700M all; echo label: gpt >table; mkdir mnt
+        for id in $IDS; do
+            n=$((n + 1)); novacron backup offline export $REPO $id $PWD/$n.qcow2 --key-file $PWD/key
+            qemu-img convert $n.qcow2 fs; dumpe2fs -h fs | grep needs_recovery
+            echo $((n * 16))M,16M >>table; dd if=fs of=all bs=1M seek=$((n * 16)) conv=notrunc,sparse
+            unshare -m sh -ec "mount -o loop fs mnt; cp -r mnt/work expected$n; umount mnt"
+        done
+        [ $(md5sum expected*/log | cut -c-32 | sort -u | wc -l) -gt $((n / 2)) ]
+        novacron backup extract $id /root/whole/work - | tar x; diff -r work expected$n
+        sfdisk -q --no-tell-kernel all <table; qemu-img convert -O qcow2 all all.qcow2
+        novacron image import all --disk $PWD/all.qcow2; novacron vm create all --image all --memory 64MiB --stopped
+        novacron backup create all; id=$(novacron backup list | grep -o '^all-[^ ]*')
+        for n in $(seq $n); do
+            rm -r work; novacron backup extract $id /root/part$n/work - | tar x; diff -r work expected$n
+        done"#;
+
+    #[test]
+    fn files_in_100_backups_of_a_busy_file_system_equal_what_linux_mounts() -> Result<()> {
+        let plan = Plan { name: "busyfs".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+        testing::with_lab(plan, CpuLoad::High, |lab| {
+            let shell = shell_in(lab)?;
+            shell(&format!(
+                "mkdir -p in/work; touch in/work/log; mke2fs -t ext4 -d in disk 16M
+                novacron image import busy --raw --disk $PWD/disk --kernel {} --initrd {} --cmdline '{}'",
+                lab.guest.kernel.display(),
+                lab.guest.initrd.display(),
+                novacron_tests::lab::guest::CMDLINE
+            ))?;
+            lab.create_vm(&format!("name = 'busy'\nimage = 'busy'\nmemory = '128MiB'\ncloud_init.user_data = {WORKLOAD:?}"))?;
+            wait::for_true("the workload", LIMIT, || {
+                Ok(lab.cli().run_line("vm console busy")?.contains("WORKING"))
+            })?;
+            let ids = (0..100).map(|_| Ok(format!("{} ", back_up(lab, "busy")?.manifest)));
+            let ids = ids.collect::<Result<String>>()?;
+            shell(&format!("novacron vm stop busy --force; IDS='{ids}'{COMPARISON}")).map(drop)
+        })
+    }
 }
