@@ -47,7 +47,11 @@ impl Transaction<'_> {
         }
         self.check_operation_id(id)?;
         if supersedes {
-            let reason = format!("superseded by {kind} {id}");
+            let mut reason = format!("superseded by {kind} {id}");
+            let open = self.open_operation_on(subject).map(|open| open.spec.kind);
+            if !self.is_from_0_2 && open == Some(OperationKind::EditVm) {
+                reason.push_str("; the change to the spec stays");
+            }
             self.end_operation_on(subject, OperationStatus::Cancelled { reason });
         }
         self.insert_operation(id, kind, subject);

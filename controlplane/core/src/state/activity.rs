@@ -131,6 +131,9 @@ impl State {
                 let kind = self.snapshot_operation_of(vm.meta.id)?.spec.kind;
                 Some(format!("is busy: {kind} is in progress; wait for it"))
             }
+            A::ChangingHardware => self
+                .live_edit_of(vm.meta.id)
+                .map(|edit| format!("is busy: {} is in progress; wait for it", edit.spec.kind)),
             A::HasQueue => {
                 let kind = self.queued_for(vm.meta.id).next()?.spec.kind;
                 Some(format!("is busy: {kind} is queued; cancel it or wait"))
@@ -154,12 +157,18 @@ impl State {
         let id = |operation: &Operation| operation.meta.id;
         match activity {
             VmActivity::ChangingSnapshots => Vec::from_iter(self.snapshot_operation_of(vm).map(id)),
+            VmActivity::ChangingHardware => Vec::from_iter(self.live_edit_of(vm).map(id)),
             VmActivity::HasQueue => self.queued_for(vm).map(id).collect(),
             VmActivity::BeingBackedUp => {
                 self.backups_of(vm).filter_map(|it| Some(it.status.job?.operation)).collect()
             }
             _ => Vec::new(),
         }
+    }
+
+    fn live_edit_of(&self, vm: VmId) -> Option<&Operation> {
+        let edit = self.open_operation_of(vm).filter(|it| it.spec.kind == OperationKind::EditVm);
+        edit.filter(|_| self.vm(vm).is_some_and(Vm::is_updating_live))
     }
 
     fn snapshot_operation_of(&self, vm: VmId) -> Option<&Operation> {

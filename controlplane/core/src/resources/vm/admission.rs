@@ -35,6 +35,8 @@ pub enum VmActivity {
     BeingBackedUp,
     /// A snapshot is being taken, reverted to or deleted.
     ChangingSnapshots,
+    /// The host is applying an edit, such as a new disk.
+    ChangingHardware,
     /// Requests wait for earlier operations.
     HasQueue,
     /// The guest is stopping to make room for another VM.
@@ -158,7 +160,7 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             _ => Refuse,
         },
         ChangingSnapshots | HasQueue => match (activity, request) {
-            (_, ForceStop | FailOver) | (ChangingSnapshots, Delete) => Cancel,
+            (_, ForceStop | FailOver) => Cancel,
             (ChangingSnapshots, KeepPowerState) => NoOp,
             (_, Start | Stop | Restart | Pause | Resume | Reset | KeepPowerState) => Queue,
             (_, TakeSnapshot | Revert | DeleteSnapshot | Delete) => Queue,
@@ -167,6 +169,16 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             _ => Refuse,
         },
         BeingBackedUp if matches!(request, Revert | Restore | RestoreSomeDisks | Delete) => Queue,
+        ChangingHardware
+            if matches!(
+                request,
+                TakeSnapshot | Revert | DeleteSnapshot | Restore | RestoreSomeDisks
+            ) =>
+        {
+            Queue
+        }
+        ChangingHardware if matches!(request, Clone) => Refuse,
+        ChangingHardware => admit(Busy, request),
         // These leave the guest alone, and only need its disks to stay as and where they are.
         ReceivingDisks | BeingCloned | CancellingClone | BeingBackedUp | Busy => {
             let conflicts = match request {
@@ -195,7 +207,7 @@ pub(crate) const fn admit_0_2(activity: VmActivity, request: VmRequest) -> Admis
     use {VmActivity as A, VmRequest as R};
     match (activity, request) {
         (_, R::KeepPowerState)
-        | (A::ChangingSnapshots, _)
+        | (A::ChangingSnapshots | A::ChangingHardware, _)
         | (A::BeingBackedUp, R::Delete | R::DetachDisk)
         | (A::BeingCloned, R::Revert | R::TakeSnapshot | R::ChangeHardware) => Admission::Allow,
         (A::BeingBackedUp, R::Revert | R::Restore | R::RestoreSomeDisks) => Admission::Allow,

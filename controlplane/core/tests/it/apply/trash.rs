@@ -127,6 +127,8 @@ fn restore_in_place_ends_only_after_the_host_has_exchanged_the_disks() {
         start: StartPolicy::LeaveStopped,
         operation: operation(71),
     };
+    assert!(lab.apply(restore.clone()).unwrap_err().message.contains("earlier requests"));
+    lab.act(1, VmAction::Start, 4).unwrap();
     assert!(lab.apply(restore.clone()).unwrap_err().message.contains("stop it first"));
     lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
     lab.report(1, VmState::Stopped, "").unwrap();
