@@ -105,8 +105,8 @@ impl Case<'_> {
                 .replace("$new", &new)
                 .replace("$backup", &self.backup);
             match self.lab.cli().run_line(&format!("{line} --detach")) {
-// The request changes nothing.
-Ok(operation) if operation.trim().is_empty() => {}
+                // The request changes nothing.
+                Ok(operation) if operation.trim().is_empty() => {}
                 Ok(operation) => self.accepted.push((verb, new, operation.trim().to_owned())),
                 Err(error) => {
                     let text = format!("{error:#}");
@@ -127,7 +127,9 @@ Ok(operation) if operation.trim().is_empty() => {}
             ensure!(shown["status"] != "running", "{shown}");
             Ok(Some(shown))
         })?;
-        if shown["status"] != "done" && !shown["reason"].to_string().contains("the change to the spec stays") {
+        if shown["status"] != "done"
+            && !shown["reason"].to_string().contains("the change to the spec stays")
+        {
             println!("{}: {} {}: {}", self.vm, shown["kind"], shown["status"], shown["reason"]);
             return Ok(None);
         }
@@ -183,8 +185,8 @@ Ok(operation) if operation.trim().is_empty() => {}
                 return Ok(());
             }
             Verb::Detach => {
-// This guest ignores requests to unplug, so it has its disk until the next start.
-self.run("vm start $vm; vm stop $vm --force")?;
+                // This guest ignores requests to unplug, so it has its disk until the next start.
+                self.run("vm start $vm; vm stop $vm --force")?;
                 wait::until("the volume", LIMIT, || self.run("volume show $vm-data").map(Some))?;
                 "vm disk attach $vm data --volume $vm-data".to_owned()
             }
