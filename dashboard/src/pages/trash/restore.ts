@@ -22,7 +22,7 @@ export async function restoreEntry(entry: EntryKey, body: Schema<"RestoreTrashEn
 /** Shows a notification with an Undo button, if a deletion has left the entry `id`. */
 export async function offerUndo({ id, project, name }: EntryKey & { name: string }, start = false) {
   const listed = await unwrap(
-    api.GET("/api/v1/trash", { params: { query: { project, name } } }),
+    api.GET("/api/v1/trash", { params: { query: { project, name_prefix: name } } }),
   ).catch(() => undefined);
   if (!listed?.items.some((it) => it.id === id)) return;
   toast(`Moved ${name} to the trash`, "ok", () =>

@@ -40,7 +40,7 @@ pub(crate) fn group() -> RouteGroup {
 /// List the entries of the trash.
 #[utoipa::path(get, path = "/api/v1/trash",
     params(
-        ("name" = Option<String>, Query, description = "Only entries with this name"),
+        ("name_prefix" = Option<String>, Query, description = "Only entries whose name starts with this"),
         ("all_projects" = Option<bool>, Query, description = "Include every project that the caller may read"),
         ("limit" = Option<u32>, Query, description = "Maximum number of items per page"),
         ("page_token" = Option<String>, Query, description = "The `next_page_token` of the previous page"),
