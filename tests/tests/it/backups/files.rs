@@ -86,7 +86,7 @@ mod long {
 
     /// Appends and renames without a pause. The tiny guest's agent freezes no file system.
     const WORKLOAD: &str = "#!/bin/sh
-        mkdir /mnt; mount -t ext4 /dev/vda /mnt; cd /mnt/work
+        mkdir /mnt; mount -t ext4 /dev/vda /mnt; cd /mnt/data
         while :; do
             n=$((n + 1)); echo line $n >>log; seq $n $((n + 999)) >new; mv new file$((n % 7))
             dd if=/dev/null of=log conv=notrunc,fsync status=none
@@ -101,15 +101,15 @@ mod long {
             n=$((n + 1)); novacron backup offline export $REPO $id $PWD/$n.qcow2 --key-file $PWD/key
             qemu-img convert $n.qcow2 fs; dumpe2fs -h fs | grep needs_recovery
             echo $((n * 16))M,16M >>table; dd if=fs of=all bs=1M seek=$((n * 16)) conv=notrunc,sparse
-            unshare -m sh -ec "mount -o loop fs mnt; cp -r mnt/work expected$n; umount mnt"
+            unshare -m sh -ec "mount -o loop fs mnt; cp -r mnt/data expected$n; umount mnt"
         done
         [ $(md5sum expected*/log | cut -c-32 | sort -u | wc -l) -gt $((n / 2)) ]
-        novacron backup extract $id /root/whole/work - | tar x; diff -r work expected$n
+        novacron backup extract $id /root/whole/data - | tar x; diff -r data expected$n
         sfdisk -q --no-tell-kernel all <table; qemu-img convert -O qcow2 all all.qcow2
         novacron image import all --disk $PWD/all.qcow2; novacron vm create all --image all --memory 64MiB --stopped
         novacron backup create all; id=$(novacron backup list | grep -o '^all-[^ ]*')
         for n in $(seq $n); do
-            rm -r work; novacron backup extract $id /root/part$n/work - | tar x; diff -r work expected$n
+            rm -r data; novacron backup extract $id /root/part$n/data - | tar x; diff -r data expected$n
         done"#;
 
     #[test]
@@ -118,7 +118,7 @@ mod long {
         testing::with_lab(plan, CpuLoad::High, |lab| {
             let shell = shell_in(lab)?;
             shell(&format!(
-                "mkdir -p in/work; touch in/work/log; mke2fs -t ext4 -d in disk 16M
+                "mkdir -p in/data; touch in/data/log; mke2fs -t ext4 -d in disk 16M
                 novacron image import busy --raw --disk $PWD/disk --kernel {} --initrd {} --cmdline '{}'",
                 lab.guest.kernel.display(),
                 lab.guest.initrd.display(),
