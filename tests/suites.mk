@@ -11,8 +11,8 @@ SEEDS ?= 200
 SECONDS ?= 600
 CLIENTS ?=
 FAULTS ?= all
-# `FEDERATION=1` makes sim run two peered clusters.
-FEDERATION ?=
+# The scenarios that sim runs: cluster, data or federation.
+SCENARIO ?= cluster data
 # `BUG=ForgetVote` makes sim-bugs inject only that bug.
 BUG ?=
 # Commit that fresh checks out.
@@ -63,11 +63,11 @@ suite-versions: dashboard ## Test with libvirt and QEMU of Debian 12, 13 and uns
 	@packaging/setup.sh build lab test versions
 	tests/scripts/versions.sh $(FILTER)
 
-suite-sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one; FEDERATION=1
+suite-sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one; SCENARIO=data
 	@packaging/setup.sh build
 	$(BUILD_SIMULATOR)
-	target/debug/novacron-sim --seeds $(SEEDS) --seconds $(SECONDS) $(if $(FEDERATION),--federation) \
-		--faults $(FAULTS) $(if $(SEED),--seed $(SEED)) $(if $(CLIENTS),--clients $(CLIENTS))
+	for scenario in $(SCENARIO); do target/debug/novacron-sim --seeds $(SEEDS) --seconds $(SECONDS) --scenario $$scenario \
+		--faults $(FAULTS) $(if $(SEED),--seed $(SEED)) $(if $(CLIENTS),--clients $(CLIENTS)); done
 
 suite-sim-bugs: ## Inject known bugs one at a time and check that the simulator detects each
 	@packaging/setup.sh build

@@ -42,6 +42,14 @@ pub enum InjectedBug {
     DenyHandover,
     /// Injected bug: a cluster keeps its reservation for a VM whose migration the peer has aborted.
     IgnoreAbort,
+    /// Injected bug: a host takes a missing disk for one that it has yet to create.
+    RecreateMissingDisk,
+    /// Injected bug: a restore does not wait for an earlier backup of its VM.
+    OvertakeBackup,
+    /// Injected bug: stored times are never set back after a clock was ahead.
+    KeepFutureTime,
+    /// Injected bug: a restored cluster gives a VM to the first host that reports it.
+    TrustFirstHost,
 }
 
 impl InjectedBug {

@@ -14,9 +14,7 @@ use std::time::Duration;
 use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{
-    DiskRetention, LocalOverride, OnDisconnect, StopMode, TargetState, VmState,
-};
+use novacron_protocol::vm::{LocalOverride, OnDisconnect, StopMode, TargetState, VmState};
 use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::{Digest, Generation, HostId, VmId};
@@ -29,6 +27,7 @@ use crate::lease::HostLease;
 use crate::vm::transition::VmPhase;
 use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmTask};
 
+mod copies;
 mod poll;
 mod scheduled;
 mod shutdown;
@@ -511,18 +510,6 @@ impl HostReconciler {
         if self.vms.get_mut(&vm).is_some_and(|entry| entry.reconciler.handle_addresses(found)) {
             self.changed();
         }
-    }
-
-    /// Whether the VM may have failed over, which would make its disks on this host stale.
-    pub fn may_have_failed_over(&self, vm: VmId) -> bool {
-        self.vms.get(&vm).is_some_and(|ManagedVm { reconciler, .. }| {
-            let DesiredVm { spec, target, retention, .. } = &**reconciler.desired();
-            // The control plane asks a host to keep all disks of a VM that it has taken away.
-            *retention == DiskRetention::All
-                || (reconciler.is_past_deadline()
-                    && spec.ha.fails_over()
-                    && *target == TargetState::Running)
-        })
     }
 
     /// Records the progress of the VM's restore, for the next report.

@@ -21,6 +21,7 @@
 //!   expires.
 
 pub mod desired;
+pub mod disks;
 pub mod host;
 pub mod leadership;
 pub mod lease;

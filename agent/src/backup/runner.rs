@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::HostReconciler;
-use novacron_agent_core::vm::transition::VmPhase;
 use novacron_daemon::Clock;
 use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupOutcome, BackupProgress, BackupReport, BackupStatistics,
@@ -18,7 +17,7 @@ use novacron_protocol::backup::catalog::{
 };
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::limits::TEXT_LEN_MAX;
-use novacron_protocol::vm::{DiskOrigin, TargetState};
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
 use novacron_repository::Progress;
@@ -137,7 +136,7 @@ impl BackupRunner {
         if !is_idle && known.version != Some(core.report_version()) {
             known.version = Some(core.report_version());
             known.ready =
-                desired.vms.iter().map(|vm| vm.id).filter(|vm| is_ready(core, *vm)).collect();
+                desired.vms.iter().map(|vm| vm.id).filter(|vm| core.may_back_up(*vm)).collect();
         }
     }
 
@@ -303,18 +302,6 @@ impl BackupAssignment {
     fn vm(&self, id: VmId) -> Option<&DesiredVm> {
         self.desired.vms.iter().find(|vm| vm.id == id && vm.target != TargetState::Absent)
     }
-}
-
-fn is_ready(core: &HostReconciler, id: VmId) -> bool {
-    use VmPhase::{Absent, Prepared, Preparing, Removed};
-    core.vm(id).is_some_and(|(vm, phase)| {
-        !matches!(phase, Absent | Preparing | Prepared | Removed)
-            && vm.origin == DiskOrigin::Image
-            && vm.migration_role.is_resident()
-            && vm.disk_move.is_none()
-            // A backup of stale disks would count as the VM's latest.
-            && !core.may_have_failed_over(id)
-    })
 }
 
 fn failed(error: &impl fmt::Display) -> BackupOutcome {

@@ -2,10 +2,8 @@
 //! collects the status of replicas for the leader.
 
 use novacron_agent_core::HostReconciler;
-use novacron_agent_core::vm::transition::VmPhase;
 use novacron_protocol::Generation;
 use novacron_protocol::storage::replica::{DesiredReplica, ObservedReplica, ReplicationSide};
-use novacron_protocol::vm::{DiskOrigin, TargetState};
 use tokio::sync::watch;
 
 use crate::replication::{
@@ -98,11 +96,11 @@ fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob
         }
         _ => return None,
     };
-    let has_disks = !matches!(
-        state,
-        VmPhase::Absent | VmPhase::Preparing | VmPhase::Prepared | VmPhase::Removed
-    );
-    let owns_disks = vm.origin == DiskOrigin::Image && vm.migration_role.is_resident();
-    let is_wanted = has_disks && owns_disks && vm.target != TargetState::Absent;
-    is_wanted.then(|| ReplicationJob { vm: vm.clone(), to, address, cluster, request })
+    core.may_replicate(vm.id).then(|| ReplicationJob {
+        vm: vm.clone(),
+        to,
+        address,
+        cluster,
+        request,
+    })
 }

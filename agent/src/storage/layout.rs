@@ -29,8 +29,8 @@ use std::iter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use novacron_agent_core::disks::is_incoming;
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
-use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_protocol::vm::{
@@ -488,11 +488,6 @@ impl VmFiles {
     fn dir_of(&self, vm: VmId, pool: Option<&Name>) -> StorageResult<PathBuf> {
         Ok(self.dirs.require_mounted(pool)?.join(vm.to_string()))
     }
-}
-
-/// Whether `vm` is migrating to this host.
-fn is_incoming(vm: &DesiredVm) -> bool {
-    matches!(vm.migration_role, MigrationRole::Destination { .. })
 }
 
 /// Returns the storage pools named in the spec of `vm`.

@@ -3,7 +3,7 @@
 //! All work is idempotent, so a new leader starts the unfinished tasks again.
 
 mod control_plane;
-pub(crate) mod retention;
+pub mod retention;
 mod steps;
 mod upkeep;
 mod worker;

@@ -37,6 +37,10 @@ impl ScheduledJob<'_> {
     /// Whether `at` is so far after `now` that one of them is from a wrong clock. A job waits out
     /// a smaller difference, so that it repeats no run.
     fn is_future(&self, at: Timestamp, now: Timestamp) -> bool {
+        #[cfg(feature = "planted")]
+        if crate::planted::is_injected(crate::planted::InjectedBug::KeepFutureTime) {
+            return false;
+        }
         // A backup does less harm when it is repeated than when it is left out.
         let is_backup = matches!(self.settings.action, ScheduleAction::Backup { .. });
         at > now + if is_backup { LATE_AFTER } else { CORRECTION_AFTER }

@@ -25,13 +25,18 @@ use novacron_protocol::{
 };
 use uuid::Uuid;
 
-use crate::case::TestCase;
+use crate::case::{Scenario, TestCase};
 use crate::env::release;
 
 const SECRET: Digest = Digest([1; 32]);
 
 /// The snapshot and hard state with which the first member starts.
 pub fn first_snapshot(case: &TestCase) -> (StoredSnapshot, HardState) {
+    StoredSnapshot::single_voter(&first_state(case), MemberId(1), Term(1))
+        .expect("the initial state is small")
+}
+
+pub fn first_state(case: &TestCase) -> State {
     let TestCase { cluster, members, hosts, has_shared_pool, .. } = *case;
     let mut state = State::default();
     let mut apply = |command| {
@@ -40,7 +45,7 @@ pub fn first_snapshot(case: &TestCase) -> (StoredSnapshot, HardState) {
         applied.expect("bootstrap commands are valid");
     };
     apply(initialise(cluster_id(cluster)));
-    apply(Command::Image(ImageCommand::Import(image())));
+    apply(Command::Image(ImageCommand::Import(image(case.scenario))));
     for role in [JoinRole::Member, JoinRole::Host] {
         let (secret, expires_at, uses) = (SECRET, Timestamp(u64::MAX), 100);
         let spec = TokenSpec { role, secret, expires_at, uses, replaces: None, host: None };
@@ -60,7 +65,16 @@ pub fn first_snapshot(case: &TestCase) -> (StoredSnapshot, HardState) {
     if has_shared_pool {
         apply(Command::create(pool()));
     }
-    StoredSnapshot::single_voter(&state, MemberId(1), Term(1)).expect("the initial state is small")
+    state
+}
+
+/// The commands with which a reinstalled host joins again. `nonce` gives it a new token and key.
+pub fn rejoin(node: usize, nonce: Uuid) -> [Command; 2] {
+    let (token, role, host) = (TokenId::from_uuid(nonce), JoinRole::Host, host_id(0, node));
+    let (secret, expires_at, key) = (SECRET, Timestamp(u64::MAX), Digest::of(nonce.as_bytes()));
+    let spec = TokenSpec { role, secret, expires_at, uses: 1, replaces: None, host: Some(host) };
+    let join = Redemption { token, secret, role, key, name: host_name(node), host, member: None };
+    [Command::create(Manifest::unnamed(token, spec)), ClusterCommand::Redeem(join).into()]
 }
 
 pub fn cluster_id(cluster: usize) -> ClusterId {
@@ -108,12 +122,13 @@ pub fn image_id() -> ImageId {
     ImageId(Digest([7; 32]))
 }
 
-fn image() -> NewImage {
+fn image(scenario: Scenario) -> NewImage {
+    let has_disk = scenario == Scenario::Data;
     let file = ImageFile {
-        role: FileRole::Kernel,
+        role: if has_disk { FileRole::RawDisk } else { FileRole::Kernel },
         digest: Digest([8; 32]),
         size: ByteCount::mib(8),
-        virtual_size: ByteCount(0),
+        virtual_size: ByteCount::mib(if has_disk { 8 } else { 0 }),
     };
     NewImage {
         name: "tiny".parse().expect("the name is valid"),
@@ -152,17 +167,18 @@ fn initialise(cluster: ClusterId) -> Command {
     Command::Cluster(ClusterCommand::Initialise {
         cluster,
         name: "simulated".parse().expect("the name is valid"),
-        member: Manifest::new(
-            MemberId(1),
-            member_name(1),
-            MemberSpec { addresses: addresses(1), key: Digest([1; 32]) },
-        ),
-        admin: NewUser {
-            id: UserId::from_uuid(Uuid::from_u128(1)),
-            name: "admin".parse().expect("the name is valid"),
-            secret: SECRET,
-        },
+        member: first_member(MemberId(1)),
+        admin: admin(),
     })
+}
+
+pub fn first_member(id: MemberId) -> Manifest<MemberSpec> {
+    Manifest::new(id, member_name(1), MemberSpec { addresses: addresses(1), key: Digest([1; 32]) })
+}
+
+pub fn admin() -> NewUser {
+    let name = "admin".parse().expect("the name is valid");
+    NewUser { id: UserId::from_uuid(Uuid::from_u128(1)), name, secret: SECRET }
 }
 
 fn member_name(number: u8) -> Name {

@@ -17,12 +17,22 @@ const LEADERLESS: Duration = Duration::from_secs(2);
 /// the beginning of the schedule. Shortening a run therefore does not change its early faults.
 const PLANNED: Duration = Duration::from_secs(3_600);
 
+/// What a run simulates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Scenario {
+    /// Members, hosts and clients of one cluster
+    Cluster,
+    /// Two peered clusters that migrate VMs to each other
+    Federation,
+    /// The contents of disks, replicas, snapshots, backups and the trash
+    Data,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestCase {
     pub seed: u64,
-    /// Whether the cluster of [`Self::peer`] runs too.
-    pub has_peer: bool,
-    /// 1 for that peer, and otherwise 0.
+    pub scenario: Scenario,
+    /// 1 for the cluster of [`Self::peer`], and otherwise 0.
     pub cluster: usize,
     pub members: usize,
     pub hosts: usize,
@@ -43,7 +53,7 @@ pub struct TestCase {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaseLimits {
     pub length: Duration,
-    pub has_peer: bool,
+    pub scenario: Scenario,
     pub clients: Option<usize>,
     /// The faults to inject, by position in the seed's fault plan; `None` injects all.
     pub faults: Option<Vec<usize>>,
@@ -58,10 +68,13 @@ impl TestCase {
             _ => 3,
         };
         let (hosts, clients) = (2 + rng.index(4), 4 + rng.index(3));
-        let mut faults = faults::plan(&mut rng, WARM_UP..PLANNED, members, hosts);
+        let mut faults = match limits.scenario {
+            Scenario::Data => faults::plan_for_data(&mut rng, WARM_UP..PLANNED, hosts),
+            _ => faults::plan(&mut rng, WARM_UP..PLANNED, members, hosts),
+        };
         let has_leases =
             !faults.iter().any(|fault| matches!(fault.kind, FaultKind::ClockRate { .. }));
-        let has_shared_pool = has_leases && seed % 5 == 4;
+        let has_shared_pool = has_leases && seed % 5 == 4 && limits.scenario != Scenario::Data;
         for fault in faults.iter_mut().filter(|it| has_shared_pool && it.number.is_multiple_of(2)) {
             if let FaultKind::HostPartition { host } | FaultKind::AgentStops { host } = fault.kind {
                 fault.kind = FaultKind::HostFrozen { host };
@@ -75,7 +88,7 @@ impl TestCase {
         let is_altered = limits.clients.is_some() || limits.faults.is_some();
         let case = Self {
             seed,
-            has_peer: limits.has_peer,
+            scenario: limits.scenario,
             cluster: 0,
             members,
             hosts,
@@ -91,10 +104,15 @@ impl TestCase {
 
     /// The test case of the second cluster, which always has all of its own clients and faults.
     pub fn peer(&self) -> Option<Self> {
-        let limits =
-            CaseLimits { length: self.length, has_peer: true, clients: None, faults: None };
+        let limits = CaseLimits {
+            length: self.length,
+            scenario: self.scenario,
+            clients: None,
+            faults: None,
+        };
         let seed = SimRng::new(self.seed).next_u64();
-        self.has_peer.then(|| Self { cluster: 1, ..Self::new(seed, &limits) })
+        (self.scenario == Scenario::Federation)
+            .then(|| Self { cluster: 1, ..Self::new(seed, &limits) })
     }
 
     /// Whether the run has placement rules, an instance group and the rebalancer.
@@ -135,8 +153,10 @@ impl fmt::Display for TestCase {
         let Self { seed, clients, length, .. } = self;
         let seconds = length.as_secs();
         write!(f, "make test SUITE=sim SEED={seed} SECONDS={seconds}")?;
-        if self.has_peer {
-            f.write_str(" FEDERATION=1")?;
+        match self.scenario {
+            Scenario::Cluster => f.write_str(" SCENARIO=cluster")?,
+            Scenario::Federation => f.write_str(" SCENARIO=federation")?,
+            Scenario::Data => f.write_str(" SCENARIO=data")?,
         }
         if !self.is_altered {
             return Ok(());

@@ -50,6 +50,8 @@ pub enum Invariant {
     GenerationsGrow,
     NoUnrequestedStop,
     LastCopyIsKept,
+    NoSilentRollback,
+    ReportsAreTrue,
     OperationsEnd,
     MembersCanRead,
     MembersStart,
@@ -93,6 +95,10 @@ impl Invariant {
             Self::GenerationsGrow => "generations never go back",
             Self::NoUnrequestedStop => "no VM is stopped without a request",
             Self::LastCopyIsKept => "the only copy of a disk is deleted only on request",
+            Self::NoSilentRollback => {
+                "a guest runs on older data only after a request or a failover"
+            }
+            Self::ReportsAreTrue => "what is reported as complete, synced or protected is so",
             Self::OperationsEnd => "every accepted operation ends",
             Self::MembersCanRead => "no member applies a command newer than its release",
             Self::MembersStart => "a member restarts after any power cut",

@@ -23,6 +23,7 @@ pub mod bootstrap;
 pub mod case;
 pub mod checks;
 pub mod client;
+pub mod data;
 pub mod env;
 pub mod machine;
 pub mod member;

@@ -15,12 +15,13 @@ use novacron_agent_core::{
     HostAction, HostReconciler, JournalState, JournalUpdate, TaskOutcome, VmTask,
 };
 use novacron_protocol::host::{HostCapacity, HostInventory};
+use novacron_protocol::storage::trash::TrashListing;
 use novacron_protocol::vm::{TargetState, lease};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{ByteCount, Generation, HostId, MemberId, VcpuCount, VmId};
 
 use self::fencer::Fencer;
-use self::hypervisor::Hypervisor;
+pub use self::hypervisor::Hypervisor;
 pub use self::migration::MigrationWork;
 use self::reporter::Reporter;
 use crate::bootstrap;
@@ -153,6 +154,28 @@ impl Machine {
         self.fencer.handle_power_lost();
     }
 
+    /// Cuts the power, and erases the journal and all domains.
+    pub fn erase(&mut self) {
+        self.cut_power();
+        (self.journal, self.hypervisor, self.fencer) = Default::default();
+    }
+
+    /// The reconciler, while the agent runs.
+    pub fn core(&self) -> Option<&HostReconciler> {
+        self.agent.as_ref().map(|agent| &agent.core)
+    }
+
+    /// The reconciler and the hypervisor, while the agent runs.
+    pub fn parts(&mut self) -> Option<(&mut HostReconciler, &Hypervisor)> {
+        Some((&mut self.agent.as_mut()?.core, &self.hypervisor))
+    }
+
+    /// Updates the inventory, which the agent then sends again.
+    pub fn set_trash(&mut self, listing: TrashListing) {
+        self.inventory.trash = vec![listing];
+        self.agent.iter_mut().for_each(|agent| agent.reporter.send_again());
+    }
+
     /// Cuts the power permanently.
     pub fn lose(&mut self) {
         self.cut_power();
@@ -262,6 +285,7 @@ impl Machine {
         now: Duration,
         started_in: u32,
         work: AgentWork,
+        execute: impl FnOnce(&mut Hypervisor, VmId, &VmTask) -> TaskOutcome,
     ) -> Option<(Duration, AgentWork)> {
         if started_in <= self.power_cut_in {
             return None;
@@ -291,7 +315,7 @@ impl Machine {
                 }
             }
             AgentWork::Task { vm, task } => {
-                let outcome = self.hypervisor.execute(vm, &task);
+                let outcome = execute(&mut self.hypervisor, vm, &task);
                 let expiry = lease::expiry(self.fencer.lease_start(), None);
                 if task == VmTask::Start && now + lease::FENCE_MARGIN >= expiry {
                     self.late_starts.insert(vm);

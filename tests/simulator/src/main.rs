@@ -7,15 +7,12 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use novacron_simulator::case::{CaseLimits, TestCase};
+use novacron_simulator::case::{CaseLimits, Scenario, TestCase};
 use novacron_simulator::env::trace::TraceLog;
 use novacron_simulator::runner::batch::run_seeds;
 use novacron_simulator::runner::run::{Failure, run};
 use novacron_simulator::runner::shrink::shrink;
 use novacron_simulator::world::RunSummary;
-
-/// Time budget for shrinking a failed test case.
-const SHRINKING: Duration = Duration::from_secs(60);
 
 /// Simulate the control plane under faults and check its invariants
 #[derive(Debug, Parser)]
@@ -29,9 +26,12 @@ struct Options {
     /// Set the simulated duration of each run, in seconds
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// Simulate two peered clusters that migrate VMs to each other
-    #[arg(long)]
-    federation: bool,
+    /// Select what to simulate
+    #[arg(long, value_enum, default_value = "cluster")]
+    scenario: Scenario,
+    /// Limit the search for a smaller failing case, in seconds
+    #[arg(long, default_value_t = 60)]
+    shrink_seconds: u64,
     /// Override the number of clients
     #[arg(long)]
     clients: Option<usize>,
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
     let options = Options::parse();
     let limits = CaseLimits {
         length: Duration::from_secs(options.seconds),
-        has_peer: options.federation,
+        scenario: options.scenario,
         clients: options.clients,
         faults: options.faults.0,
     };
@@ -73,14 +73,18 @@ fn main() -> ExitCode {
         None => (u64::from(rand::random::<u32>()), options.seeds),
     };
     let started = Instant::now();
-    let (total, failed) = run_and_report(first, seeds, &limits);
+    let (total, failed) =
+        run_and_report(first, seeds, &limits, Duration::from_secs(options.shrink_seconds));
     let took = started.elapsed().as_secs_f64();
     let RunSummary { events, entries, requests, partitions, failovers, .. } = total;
     println!("seeds {first} to {}, {} s each, in {took:.1} s", first + seeds - 1, options.seconds);
     println!("{events} events, {entries} entries, {requests} requests");
     println!("{partitions} partitions, {failovers} failovers");
     println!("{} migrations, {} group instances", total.migrations, total.instances);
-    if options.federation {
+    if options.scenario == Scenario::Data {
+        println!("{} backups, {} restores and recoveries", total.backups, total.recoveries);
+    }
+    if options.scenario == Scenario::Federation {
         println!("{} handovers between the clusters", total.cluster_migrations);
     }
     println!("seeds={seeds} failed={failed}");
@@ -89,7 +93,12 @@ fn main() -> ExitCode {
 
 /// Runs a simulation for each seed and reports failures. The first failing test case is minimized
 /// and printed with its event trace.
-fn run_and_report(first: u64, seeds: u64, limits: &CaseLimits) -> (RunSummary, u64) {
+fn run_and_report(
+    first: u64,
+    seeds: u64,
+    limits: &CaseLimits,
+    shrinking: Duration,
+) -> (RunSummary, u64) {
     let (mut total, mut failed) = (RunSummary::default(), 0);
     run_seeds(first, seeds, limits, |(case, result)| match result {
         Ok(summary) => {
@@ -101,24 +110,24 @@ fn run_and_report(first: u64, seeds: u64, limits: &CaseLimits) -> (RunSummary, u
             total.migrations += summary.migrations;
             total.cluster_migrations += summary.cluster_migrations;
             total.instances += summary.instances;
+            total.backups += summary.backups;
+            total.recoveries += summary.recoveries;
         }
         Err(failure) => {
             failed += 1;
-            report_failure(&case, &failure, failed == 1);
+            report_failure(&case, &failure, (failed == 1).then_some(shrinking));
         }
     });
     (total, failed)
 }
 
-fn report_failure(case: &TestCase, failure: &Failure, is_first: bool) {
+fn report_failure(case: &TestCase, failure: &Failure, shrinking: Option<Duration>) {
     let at = failure.at.as_secs_f64();
     println!("\nseed {} violated an invariant after {at:.6} s\n  {}", case.seed, failure.violation);
     println!("  reproduce: {case}");
-    if !is_first {
-        return;
-    }
+    let Some(budget) = shrinking else { return };
     let _ = std::io::stdout().flush();
-    let smaller = shrink(case, failure, SHRINKING);
+    let smaller = shrink(case, failure, budget);
     let shown = match run(&smaller, TraceLog::enabled()) {
         Err(failure) => failure,
         // If the bug is nondeterministic, the minimized test case may pass this time. Report the

@@ -147,6 +147,9 @@ pub struct RunSummary {
     pub fenced_guests: u64,
     /// Number of VMs that instance groups created.
     pub instances: u64,
+    pub backups: u64,
+    /// Number of times that a VM got its disks from a replica, a backup or the trash.
+    pub recoveries: u64,
     pub trace: u64,
 }
 
@@ -321,10 +324,10 @@ impl World {
             partitions: self.case.faults.iter().filter(|it| it.kind.is_partition()).count() as u64,
             failovers: self.checks.fleet.failovers(),
             migrations: self.checks.fleet.migrations(),
-            cluster_migrations: 0,
             fenced_guests: self.shared_disks.fenced_guests,
             instances: self.checks.fleet.instances(),
             trace: self.trace,
+            ..RunSummary::default()
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use novacron_simulator::case::{CaseLimits, TestCase};
+use novacron_simulator::case::{CaseLimits, Scenario, TestCase};
 use novacron_simulator::env::disk::SurvivingWrites;
 use novacron_simulator::env::faults::{Fault, FaultKind, FaultTarget};
 use novacron_simulator::env::trace::TraceLog;
@@ -13,7 +13,7 @@ use novacron_simulator::runner::run::run;
 const LENGTH: Duration = Duration::from_secs(120);
 
 fn limits(length: Duration) -> CaseLimits {
-    CaseLimits { length, has_peer: false, clients: None, faults: None }
+    CaseLimits { length, scenario: Scenario::Cluster, clients: None, faults: None }
 }
 
 /// `make test SUITE=sim` runs the same checks on many random seeds.
@@ -30,12 +30,23 @@ fn fixed_seeds_keep_all_invariants() {
 }
 
 #[test]
+fn fixed_seeds_lose_no_data() {
+    let limits = CaseLimits { scenario: Scenario::Data, ..limits(Duration::from_secs(600)) };
+    let (mut backups, mut recoveries) = (0, 0);
+    run_seeds(0, 12, &limits, |(case, result)| {
+        let summary = result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
+        (backups, recoveries) = (backups + summary.backups, recoveries + summary.recoveries);
+    });
+    assert!(backups > 0 && recoveries > 0, "{backups} backups, {recoveries} recoveries");
+}
+
+#[test]
 fn each_vm_has_one_owner_in_two_clusters() {
     // Clusters can peer only after their upgrade, which may take the whole run.
     let is_upgraded = |case: &TestCase| {
         !case.faults.iter().any(|fault| matches!(fault.kind, FaultKind::OlderRelease(_)))
     };
-    let limits = CaseLimits { has_peer: true, ..limits(LENGTH) };
+    let limits = CaseLimits { scenario: Scenario::Federation, ..limits(LENGTH) };
     let cases = (0..).map(|seed| TestCase::new(seed, &limits));
     for case in cases.filter(|it| is_upgraded(it) && it.peer().iter().all(is_upgraded)).take(2) {
         let summary = run(&case, TraceLog::default())
@@ -98,8 +109,12 @@ fn packet_loss_and_disk_stalls_cause_no_election() {
 
 fn check_leader_stability(seeds: u64, length: Duration) {
     for seed in 0..seeds {
-        let healthy =
-            CaseLimits { length, has_peer: false, clients: None, faults: Some(Vec::new()) };
+        let healthy = CaseLimits {
+            length,
+            scenario: Scenario::Cluster,
+            clients: None,
+            faults: Some(Vec::new()),
+        };
         let healthy = TestCase { members: 3, ..TestCase::new(seed, &healthy) };
         let last = healthy.quiet_at();
         let begins = (5..).step_by(7).map(Duration::from_secs).take_while(|at| *at < last);

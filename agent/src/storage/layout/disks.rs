@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use novacron_agent_core::disks;
 use novacron_protocol::vm::{DataDisk, DiskOrigin};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
@@ -162,9 +163,7 @@ impl VmFiles {
     }
 
     fn is_lost(&self, vm: &DesiredVm, missing: &PoolDisk) -> StorageResult<bool> {
-        let existed =
-            (missing.name.is_none() && vm.disks_created) || self.had_disk(vm.id, missing)?;
-        Ok(existed && !is_incoming(vm) && vm.origin != DiskOrigin::Recreated)
+        Ok(disks::is_lost(vm, missing.name.is_none(), self.had_disk(vm.id, missing)?))
     }
 
     /// Fails if any disk that the VM once had is missing.

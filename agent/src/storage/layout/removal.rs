@@ -9,7 +9,7 @@
 
 use std::fs;
 
-use novacron_protocol::migration::MigrationRole;
+use novacron_agent_core::disks::{self, Residence};
 use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::vm::DiskRetention;
 use novacron_protocol::wire::desired::DesiredVm;
@@ -26,16 +26,9 @@ use crate::files::{self, Fsync};
 const ENTRY_ID: &str = "trash-entry";
 
 impl VmFiles {
-    /// Whether the data of `vm` leaves this host although no user has deleted it, and no migration
-    /// has copied it.
     fn is_set_aside(&self, vm: &DesiredVm) -> bool {
-        // An incoming migration clears the VM's directory when it starts and when it aborts. After
-        // a control-plane restore, that directory may hold a forgotten copy with writes that exist
-        // nowhere else.
-        let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
-        let is_aborted = vm.retention == DiskRetention::DetachedOnly && !self.has_departed(vm.id);
-        (vm.retention == DiskRetention::All && vm.trash.is_none())
-            || ((is_incoming || is_aborted) && self.was_resident(vm.id))
+        let (was_resident, has_departed) = (self.was_resident(vm.id), self.has_departed(vm.id));
+        disks::is_set_aside(vm, Residence { was_resident, has_departed })
     }
 
     /// Whether the removal of `vm` keeps its snapshots.
@@ -128,6 +121,7 @@ impl VmFiles {
 
 #[cfg(test)]
 mod tests {
+    use novacron_protocol::migration::MigrationRole;
     use novacron_protocol::vm::DataDisk;
     use novacron_protocol::{ByteCount, HostId};
 

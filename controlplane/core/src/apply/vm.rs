@@ -73,6 +73,13 @@ impl Transaction<'_> {
         match activity {
             // The rest of the queue came later.
             VmActivity::HasQueue if self.is_dequeuing => Admission::Allow,
+            #[cfg(feature = "planted")]
+            VmActivity::BeingBackedUp
+                if request == VmRequest::Restore
+                    && planted::is_injected(planted::InjectedBug::OvertakeBackup) =>
+            {
+                Admission::Allow
+            }
             _ if self.is_from_0_2 => admission::admit_0_2(activity, request),
             _ => admission::admit(activity, request),
         }

@@ -22,7 +22,7 @@ pub(super) fn protected_manifests(state: &State) -> BTreeSet<ObjectId> {
 /// Returns the backups among `listed`, the ids in `repository`, that `settings` does not keep.
 ///
 /// Damaged backups and those outside the catalog neither expire nor displace a usable backup.
-pub(crate) fn expired(
+pub fn expired(
     state: &State,
     repository: ObjectId,
     listed: &BTreeSet<String>,

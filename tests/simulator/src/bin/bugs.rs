@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::planted::{self, InjectedBug};
-use novacron_simulator::case::CaseLimits;
+use novacron_simulator::case::{CaseLimits, Scenario};
 use novacron_simulator::runner::batch::run_seeds;
 
 /// The simulator must detect each injected bug within this many runs, each with its own seed.
@@ -33,8 +33,15 @@ fn main() -> ExitCode {
 fn is_found(bug: InjectedBug, first: u64) -> bool {
     planted::inject(bug);
     let (started, name) = (Instant::now(), format!("{bug:?}"));
-    let has_peer = matches!(bug, InjectedBug::DenyHandover | InjectedBug::IgnoreAbort);
-    let limits = CaseLimits { length: LENGTH, has_peer, clients: None, faults: None };
+    let scenario = match bug {
+        InjectedBug::DenyHandover | InjectedBug::IgnoreAbort => Scenario::Federation,
+        InjectedBug::RecreateMissingDisk
+        | InjectedBug::OvertakeBackup
+        | InjectedBug::KeepFutureTime
+        | InjectedBug::TrustFirstHost => Scenario::Data,
+        _ => Scenario::Cluster,
+    };
+    let limits = CaseLimits { length: LENGTH, scenario, clients: None, faults: None };
     for batch in (first..first + SEEDS_MAX).step_by(BATCH as usize) {
         let mut found = Vec::new();
         run_seeds(batch, BATCH, &limits, |(case, result)| {

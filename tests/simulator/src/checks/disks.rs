@@ -1,6 +1,6 @@
 //! Checks that a host deletes the only copy of a VM's disks only on request.
 //!
-//! Replication is not simulated, so every disk that a guest has booted from or migrated to holds
+//! This scenario has no replicas, so every disk that a guest has booted from or migrated to holds
 //! data that exists nowhere else. Deleting a VM permits deleting its disks on its current host, but
 //! not the disks that an earlier failover left on another host.
 

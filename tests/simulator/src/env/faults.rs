@@ -110,6 +110,17 @@ pub enum FaultKind {
     HostLost {
         host: usize,
     },
+    /// A host loses all its files, and joins again when the fault ends.
+    HostReinstalled {
+        host: usize,
+    },
+    /// Like [`Self::WallClock`], for a host.
+    HostClock {
+        host: usize,
+        ahead_s: i64,
+    },
+    /// The control plane is backed up, and that backup is restored when the fault ends.
+    ClusterRestored,
 }
 
 impl FaultKind {
@@ -173,6 +184,33 @@ pub fn plan(rng: &mut SimRng, span: Range<Duration>, members: usize, hosts: usiz
             let kind = FaultKind::OlderRelease(FaultTarget::Member(member));
             faults.push(Fault { number: faults.len(), at, until, kind });
         }
+    }
+    faults
+}
+
+/// Like [`plan`], for the data scenario.
+pub fn plan_for_data(rng: &mut SimRng, span: Range<Duration>, hosts: usize) -> Vec<Fault> {
+    const DAY_S: i64 = 86_400;
+    let sorts: Vec<u64> = (0..9).filter(|_| rng.chance(600)).collect();
+    let pace = Duration::from_secs([40, 80, 160][rng.index(3)]);
+    let (mut faults, mut at) = (Vec::new(), span.start);
+    while at < span.end && !sorts.is_empty() {
+        at += rng.duration(Duration::ZERO..pace);
+        let (host, ahead_s) = (rng.index(hosts), [-400, -2, 2, 30][rng.index(4)] * DAY_S);
+        let kind = match sorts[rng.index(sorts.len())] {
+            0 => FaultKind::HostPartition { host },
+            1 => FaultKind::AgentStops { host },
+            2 => FaultKind::HostPowerCut { host },
+            3 => FaultKind::HypervisorUnreachable { host },
+            4 => FaultKind::HostReinstalled { host },
+            5 => FaultKind::HostClock { host, ahead_s },
+            6 => FaultKind::WallClock { target: FaultTarget::Leader, ahead_s },
+            7 => FaultKind::Blackout(SurvivingWrites::Everything),
+            _ => FaultKind::ClusterRestored,
+        };
+        let is_long = kind == FaultKind::ClusterRestored || rng.chance(400);
+        let lasts = rng.duration(if is_long { LONG } else { Duration::from_secs(1)..LONG.start });
+        faults.push(Fault { number: faults.len(), at, until: at + lasts, kind });
     }
     faults
 }
@@ -292,6 +330,13 @@ impl fmt::Display for FaultKind {
                 write!(f, "the hypervisor of host {} does not answer", host + 1)
             }
             Self::HostFrozen { host } => write!(f, "host {} is frozen", host + 1),
+            Self::HostReinstalled { host } => write!(f, "host {} is reinstalled", host + 1),
+            Self::HostClock { host, ahead_s } => {
+                write!(f, "the wall clock of host {} is {ahead_s} s ahead", host + 1)
+            }
+            Self::ClusterRestored => {
+                f.write_str("the control plane is backed up, and later restored")
+            }
             Self::HostLost { host } => write!(f, "host {} is permanently lost", host + 1),
         }
     }

@@ -97,6 +97,7 @@ impl Hypervisor {
             }
             VmTask::Start => {
                 self.written.insert(vm);
+                self.migrated.remove(&vm);
                 *self.boots.entry(vm).or_default() += 1;
                 self.switch(vm, DomainState::On)
             }
@@ -130,10 +131,11 @@ impl Hypervisor {
         }
     }
 
-    /// Moves a running guest and its data to `destination`, where it arrives paused. Returns
+    /// Moves a guest, which is off only if the migration `is_cold`,
+    /// to `destination`, where it arrives paused. Returns
     /// whether the transfer succeeded.
-    pub(super) fn transfer(&mut self, vm: VmId, destination: &mut Self) -> bool {
-        if destination.is_unreachable || !self.is_on(vm) {
+    pub(super) fn transfer(&mut self, vm: VmId, is_cold: bool, destination: &mut Self) -> bool {
+        if destination.is_unreachable || self.state(vm).is_none() || self.is_on(vm) == is_cold {
             return false;
         }
         self.domains.remove(&vm);
@@ -145,7 +147,11 @@ impl Hypervisor {
         true
     }
 
-    pub(super) fn has_migrated(&self, vm: VmId) -> bool {
+    pub fn state(&self, vm: VmId) -> Option<DomainState> {
+        self.domains.get(&vm).copied()
+    }
+
+    pub fn has_migrated(&self, vm: VmId) -> bool {
         self.migrated.contains(&vm)
     }
 

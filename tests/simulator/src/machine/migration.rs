@@ -7,6 +7,7 @@ use std::time::Duration;
 use novacron_agent_core::{DestinationReadiness, TaskOutcome, VmTask};
 use novacron_protocol::VmId;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
+use novacron_protocol::vm::TargetState;
 
 use super::{AgentWork, Machine};
 
@@ -18,7 +19,8 @@ const TRANSFER_MAX: Duration = Duration::from_secs(5);
 /// The next step of a migration source.
 #[derive(Debug)]
 pub struct MigrationWork {
-    vm: VmId,
+    pub vm: VmId,
+    is_cold: bool,
     pub target: MigrationTarget,
     step: SourceStep,
 }
@@ -47,7 +49,8 @@ impl MigrationWork {
             MigrationRole::Source(target)
             | MigrationRole::Cancelling(target)
             | MigrationRole::HandedOver(target) => {
-                Some(Self { vm: desired.id, target: target.clone(), step })
+                let is_cold = desired.target == TargetState::Stopped;
+                Some(Self { vm: desired.id, is_cold, target: target.clone(), step })
             }
             _ => None,
         }
@@ -68,7 +71,7 @@ impl Machine {
         work: MigrationWork,
         destination: Option<&mut Self>,
     ) -> Option<(Duration, AgentWork)> {
-        let (vm, attempt) = (work.vm, work.target.attempt);
+        let (vm, is_cold, attempt) = (work.vm, work.is_cold, work.target.attempt);
         let core = &mut self.agent.as_mut()?.core;
         let role = MigrationRole::Source(work.target.clone());
         let is_wanted = core.vm(vm).is_some_and(|(desired, _)| desired.migration_role == role);
@@ -100,7 +103,9 @@ impl Machine {
                 }
             }
             (SourceStep::Transfer { destination_incarnation }, Some((peer, to, incarnation))) => {
-                if incarnation == destination_incarnation && self.hypervisor.transfer(vm, to) {
+                if incarnation == destination_incarnation
+                    && self.hypervisor.transfer(vm, is_cold, to)
+                {
                     peer.handle_domain_event(now, vm);
                     TaskOutcome::Done
                 } else {

@@ -33,6 +33,10 @@ impl Reporter {
         self.leadership.handle_announcement(term, leader);
     }
 
+    pub(super) fn send_again(&mut self) {
+        self.last_sent = None;
+    }
+
     pub(super) fn next_heartbeat(&self) -> Duration {
         self.next_heartbeat
     }

@@ -5,8 +5,9 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Duration;
 
-use crate::case::TestCase;
+use crate::case::{Scenario, TestCase};
 use crate::checks::{Invariant, Violation};
+use crate::data::DataWorld;
 use crate::env::trace::TraceLog;
 use crate::world::federation::Federation;
 use crate::world::{RunSummary, World};
@@ -33,25 +34,40 @@ thread_local! {
 pub fn run(case: &TestCase, trace_log: TraceLog) -> Result<RunSummary, Failure> {
     static HOOK: Once = Once::new();
     HOOK.call_once(capture_panics);
-    PANIC.set(Some(String::new()));
+    if case.scenario == Scenario::Data {
+        let mut world = DataWorld::new(case.clone());
+        let ended = catch_panic(|| world.run());
+        return ended.map_err(|violation| Failure {
+            at: world.now(),
+            trace_log: world.events_behind(&violation),
+            violation,
+        });
+    }
     // HA VMs migrate, so the clocks of both clusters must be fit for leases.
     let has_leases = case.has_leases && case.peer().is_none_or(|peer| peer.has_leases);
     let create = |case| World::new(TestCase { has_leases, ..case }, trace_log.clone());
     let (mut world, mut peer) = (create(case.clone()), case.peer().map(create));
-    let ended = panic::catch_unwind(AssertUnwindSafe(|| match &mut peer {
+    let ended = catch_panic(|| match &mut peer {
         Some(peer) => Federation::new([&mut world, peer]).run(),
         None => world.run(),
-    }));
-    let panicked = PANIC.take().unwrap_or_default();
+    });
     let violation = match ended {
-        Ok(Ok(summary)) => return Ok(summary),
-        Ok(Err(violation)) => violation,
-        Err(_) => Invariant::NoPanic.violated(panicked),
+        Ok(summary) => return Ok(summary),
+        Err(violation) => violation,
     };
     let (at, mut trace_log) = (world.now(), world.into_trace_log());
     trace_log
         .extend(peer.into_iter().flat_map(World::into_trace_log).map(|it| format!("peer: {it}")));
     Err(Failure { violation, at, trace_log })
+}
+
+fn catch_panic(
+    run: impl FnOnce() -> Result<RunSummary, Violation>,
+) -> Result<RunSummary, Violation> {
+    PANIC.set(Some(String::new()));
+    let ended = panic::catch_unwind(AssertUnwindSafe(run));
+    let panicked = PANIC.take().unwrap_or_default();
+    ended.unwrap_or_else(|_| Err(Invariant::NoPanic.violated(panicked)))
 }
 
 /// Installs a hook that captures panics on simulation threads and prints all others.

@@ -10,7 +10,7 @@ use super::{Event, PeerOutput, World};
 use crate::checks::Violation;
 use crate::env::network::Node;
 use crate::env::sessions::{Delivery, SessionKey};
-use crate::machine::{AgentTurn, AgentWork, MigrationWork};
+use crate::machine::{AgentTurn, AgentWork, Hypervisor, MigrationWork};
 use crate::member::AgentSession;
 
 /// Timeout of a connection attempt.
@@ -89,7 +89,7 @@ impl World {
             AgentWork::Migrate(work) if self.machines[machine].incarnation == incarnation => {
                 self.migrate(machine, work)?
             }
-            work => self.machines[machine].finish(self.now, incarnation, work),
+            work => self.machines[machine].finish(self.now, incarnation, work, Hypervisor::execute),
         };
         for vm in self.machines[machine].hypervisor.take_erased() {
             self.checks.disks.observe_erased(self.machines[machine].id, vm)?;

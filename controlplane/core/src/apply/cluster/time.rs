@@ -18,6 +18,12 @@ const SKEW_MAX: Millis = Millis(60_000);
 impl State {
     /// Whether the cluster's time is wrong, given that the leader's is `now`.
     pub(crate) fn is_ahead_of(&self, now: Timestamp) -> bool {
+        #[cfg(feature = "planted")]
+        if novacron_protocol::planted::is_injected(
+            novacron_protocol::planted::InjectedBug::KeepFutureTime,
+        ) {
+            return false;
+        }
         // A machine with an empty clock battery boots in a year before the cluster existed.
         self.clock > now + SKEW_MAX && self.cluster().is_some_and(|it| it.created_at <= now)
     }

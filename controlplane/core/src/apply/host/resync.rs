@@ -231,6 +231,14 @@ impl Transaction<'_> {
             // The VM belongs to another host, and `host` is only deleting its outdated copy.
             // Copying its target state, `Absent`, into the cluster state would delete the real VM.
             Some(_) if held.target == TargetState::Absent => false,
+            #[cfg(feature = "planted")]
+            Some(other)
+                if novacron_protocol::planted::is_injected(
+                    novacron_protocol::planted::InjectedBug::TrustFirstHost,
+                ) =>
+            {
+                is_there && self.check_needs_resync(other).is_ok()
+            }
             // Each failover raises the epoch. After recovery mode, the older disks may be in use.
             Some(_) if self.recovery_mode.is_some() && held.epoch != known.status.epoch => {
                 is_there && held.epoch > known.status.epoch

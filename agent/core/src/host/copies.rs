@@ -1,0 +1,41 @@
+//! Decides when replication and backups may read a VM's disks.
+
+use novacron_protocol::VmId;
+use novacron_protocol::vm::{DiskOrigin, DiskRetention, TargetState};
+use novacron_protocol::wire::desired::DesiredVm;
+
+use super::{HostReconciler, ManagedVm};
+use crate::vm::transition::VmPhase;
+
+impl HostReconciler {
+    /// Whether the disks of `vm` are complete, and are to stay on this host.
+    pub fn may_replicate(&self, vm: VmId) -> bool {
+        use VmPhase::{Absent, Prepared, Preparing, Removed};
+        self.vm(vm).is_some_and(|(vm, phase)| {
+            !matches!(phase, Absent | Preparing | Prepared | Removed)
+                && vm.origin == DiskOrigin::Image
+                && vm.migration_role.is_resident()
+                && vm.target != TargetState::Absent
+        })
+    }
+
+    /// Like [`Self::may_replicate`], but the disks must also be known to be current. No receiver
+    /// would refuse a backup of stale disks, and it would count as the VM's latest.
+    pub fn may_back_up(&self, vm: VmId) -> bool {
+        self.may_replicate(vm)
+            && self.vm(vm).is_some_and(|(vm, _)| vm.disk_move.is_none())
+            && !self.may_have_failed_over(vm)
+    }
+
+    /// Whether the VM may have failed over, which would make its disks on this host stale.
+    pub fn may_have_failed_over(&self, vm: VmId) -> bool {
+        self.vms.get(&vm).is_some_and(|ManagedVm { reconciler, .. }| {
+            let DesiredVm { spec, target, retention, .. } = &**reconciler.desired();
+            // The control plane asks a host to keep all disks of a VM that it has taken away.
+            *retention == DiskRetention::All
+                || (reconciler.is_past_deadline()
+                    && spec.ha.fails_over()
+                    && *target == TargetState::Running)
+        })
+    }
+}
