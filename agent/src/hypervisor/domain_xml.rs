@@ -268,11 +268,23 @@ fn render_controllers(xml: &mut XmlWriter, spec: &DomainSpec) {
     let chipset = spec.chipset();
     if chipset != Chipset::I440fx {
         xml.empty("controller", &[("type", "pci"), ("index", "0"), ("model", "pcie-root")]);
-        for index in 1..=usize::from(pci::last_slot(spec)) + spec.pci_devices.len() {
+        let ports = usize::from(pci::last_slot(spec)) + spec.pci_devices.len();
+        // The bridge needs a port too. As the last, it leaves the bus numbers of the others alone.
+        let bridge_port = u8::try_from(ports + 1).ok().filter(|_| tuning::is_tuned_x86(spec));
+        for index in 1..=bridge_port.map_or(ports, usize::from) {
             let index = index.to_string();
             xml.empty(
                 "controller",
                 &[("type", "pci"), ("index", &index), ("model", "pcie-root-port")],
+            );
+        }
+        if let Some(port) = bridge_port {
+            let index = (ports + 2).to_string();
+            render_pci_device(
+                xml,
+                "controller",
+                &[("type", "pci"), ("index", &index), ("model", pci::BRIDGE_MODEL)],
+                PciAddress::of_slot(chipset, port),
             );
         }
     }
@@ -347,6 +359,15 @@ pub(super) fn disk(disk: &DomainDisk, spec: &DomainSpec) -> String {
     xml.into_text()
 }
 
+/// Gives a rendered `device` without an address a place on the bridge of the domain `live`. Returns
+/// `None` if that has no bridge, or the device no `pci_slot`.
+pub(super) fn on_bridge(device: &str, pci_slot: Option<u8>, live: &str) -> Option<String> {
+    let mut address = XmlWriter::default();
+    PciAddress::on_bridge(live, pci_slot?)?.render(&mut address);
+    let (start, end) = device.split_at(device.rfind("</")?);
+    Some([start, &address.into_text(), end].concat())
+}
+
 /// Renders a NIC for hot-plug.
 pub(super) fn interface(nic: &DomainNic, spec: &DomainSpec) -> String {
     let mut xml = XmlWriter::default();
@@ -380,7 +401,7 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
         DiskKind::Seed => {
             xml.empty("driver", &[("name", "qemu"), ("type", "raw")]);
             xml.empty("readonly", &[]);
-            Some(pci::last_slot(spec))
+            disk.pci_slot.or(Some(pci::last_slot(spec)))
         }
     };
     source::render(xml, &disk.location, disk.is_shared);

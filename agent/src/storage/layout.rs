@@ -266,7 +266,13 @@ impl VmFiles {
         let uses_cloud_init =
             vm.spec.os == OsProfile::Linux || vm.spec.cloud_init != CloudInit::default();
         if uses_cloud_init && cloud_init::is_needed(vm) && cloud_init::cd_slot(&vm.spec).is_none() {
-            disks.push(DomainDisk::seed(self.of(vm.id).join(SEED)));
+            let pinned = vm.pin.as_ref().and_then(|pin| pin.seed_pci_slot);
+            let mut used = disks
+                .iter()
+                .map(|it| it.pci_slot)
+                .chain(vm.spec.networks.iter().map(|it| it.pci_slot));
+            let pci_slot = pinned.filter(|_| used.all(|slot| slot != pinned));
+            disks.push(DomainDisk { pci_slot, ..DomainDisk::seed(self.of(vm.id).join(SEED)) });
         }
         Ok(disks)
     }

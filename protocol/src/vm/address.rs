@@ -52,6 +52,19 @@ impl VmSpec {
         previous: Option<&Self>,
         has_root_disk: bool,
     ) -> Result<Self, SpecError> {
+        self.normalized_around(None, previous, has_root_disk)
+    }
+
+    /// Like [`Self::normalized`], but assigns the `reserved` PCI position only if no other is free.
+    ///
+    /// # Errors
+    /// As for [`Self::normalized`].
+    pub fn normalized_around(
+        &self,
+        reserved: Option<u8>,
+        previous: Option<&Self>,
+        has_root_disk: bool,
+    ) -> Result<Self, SpecError> {
         let mut spec = self.clone();
         spec.round_sizes();
         let pairs = previous.map(|previous| self.pair_devices(previous)).unwrap_or_default();
@@ -59,7 +72,7 @@ impl VmSpec {
         let old = previous.as_mut().map(|it| it.address_fields(has_root_disk)).unwrap_or_default();
         let mut fields = spec.address_fields(has_root_disk);
         inherit(&mut fields, &old, &pairs);
-        allocate(&mut fields, &old)?;
+        allocate(&mut fields, &old, reserved)?;
         Ok(spec)
     }
 
@@ -183,7 +196,11 @@ fn inherit(
 }
 
 /// Validates the `fields` that are set, and gives the others a free address.
-fn allocate(fields: &mut [AddressField<'_>], old: &[AddressField<'_>]) -> Result<(), SpecError> {
+fn allocate(
+    fields: &mut [AddressField<'_>],
+    old: &[AddressField<'_>],
+    reserved: Option<u8>,
+) -> Result<(), SpecError> {
     let is_pci_disk =
         |it: &AddressField<'_>| it.namespace == PCI && !matches!(it.device, DeviceIndex::Nic(_));
     for at in 0..fields.len() {
@@ -207,7 +224,9 @@ fn allocate(fields: &mut [AddressField<'_>], old: &[AddressField<'_>]) -> Result
         let after = boot_disk.filter(|_| is_pci_disk(field)).unwrap_or_default();
         // A running guest still holds the addresses of devices that this edit removes.
         let free = field.range.clone().filter(|value| !is_in(fields, *value));
-        let best = free.min_by_key(|value| (*value < after, is_in(old, *value)));
+        let reserved = reserved.filter(|_| field.namespace == PCI);
+        let best =
+            free.min_by_key(|value| (Some(*value) == reserved, *value < after, is_in(old, *value)));
         let best = best.ok_or_else(|| error("cannot be assigned: the bus is full".to_owned()))?;
         *fields[at].value = Some(best);
     }

@@ -23,6 +23,10 @@ pub struct PlatformPin {
     /// Version of NovaCron's choice of devices and their tuning. Omitted if it is 1.
     #[serde(default, skip_serializing_if = "is_default")]
     pub hardware_version: HardwareVersion,
+    /// PCI position of the cloud-init seed, once disks were attached to or detached from the
+    /// running guest. Until then the seed follows all disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seed_pci_slot: Option<u8>,
 }
 
 /// A set of default devices and their tuning. A VM keeps its version until it is repinned.
@@ -34,7 +38,7 @@ impl HardwareVersion {
     /// The hardware of release 0.2.0, and of adopted domains.
     pub const V1: Self = Self(1);
     /// Adds direct I/O, NIC queues, free page reporting, timer policies, a generation id, a
-    /// watchdog and a panic device.
+    /// watchdog, a panic device and a bridge for hot-plug.
     pub const V2: Self = Self(2);
 }
 

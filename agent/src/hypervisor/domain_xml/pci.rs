@@ -21,6 +21,8 @@ pub(super) struct PciAddress {
 
 /// Number of empty root ports for hot-plugged devices. Ports themselves cannot be hot-plugged.
 const SPARE_PORTS: u8 = 6;
+/// Takes further devices until the next start, which gives each its own port.
+pub(super) const BRIDGE_MODEL: &str = "pcie-to-pci-bridge";
 
 impl PciAddress {
     pub(super) const SCSI: Self = Self::on_root_bus(0x1d, 0);
@@ -62,6 +64,12 @@ impl PciAddress {
         }
     }
 
+    /// Returns `slot` of the bridge in the domain XML `live`, as libvirt formats it.
+    pub(super) fn on_bridge(live: &str, slot: u8) -> Option<Self> {
+        let (before, _) = live.split_once(&format!("' model='{BRIDGE_MODEL}'"))?;
+        Some(Self { bus: before.rsplit('\'').next()?.parse().ok()?, slot, function: 0 })
+    }
+
     pub(super) fn render(self, xml: &mut XmlWriter) {
         self.render_function(xml, self == Self::BALLOON);
     }
@@ -78,8 +86,8 @@ impl PciAddress {
     }
 }
 
-/// Returns the domain's last `pci_slot`. It holds the cloud-init seed, so that Linux enumerates the
-/// seed after the VM's own disks.
+/// Returns the domain's last `pci_slot`. It holds a cloud-init seed without a position, so that
+/// Linux enumerates the seed after the VM's own disks.
 pub(super) fn last_slot(spec: &DomainSpec) -> u8 {
     let disks = spec.disks.iter().filter_map(|disk| disk.pci_slot);
     let used = disks.chain(spec.nics.iter().filter_map(|nic| nic.pci_slot)).max();

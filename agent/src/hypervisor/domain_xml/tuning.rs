@@ -19,7 +19,7 @@ fn is_tuned(spec: &DomainSpec) -> bool {
     spec.hardware_version >= HardwareVersion::V2
 }
 
-fn is_tuned_x86(spec: &DomainSpec) -> bool {
+pub(super) fn is_tuned_x86(spec: &DomainSpec) -> bool {
     is_tuned(spec) && spec.chipset() != Chipset::Virt
 }
 

@@ -155,8 +155,12 @@ fn adjust_disks(
                 let anywhere = DomainDisk { pci_slot: None, ..disk.clone() };
                 let device = domain_xml::disk(disk, spec);
                 ownership::grant(domain, &device)?;
-                let attached = attach(&device);
-                note(field, attached.or_else(|_| attach(&domain_xml::disk(&anywhere, spec))));
+                let anywhere = domain_xml::disk(&anywhere, spec);
+                note(
+                    field,
+                    attach(&device)
+                        .or_else(|_| attach_anywhere(domain, xml, &anywhere, disk.pci_slot)),
+                );
             }
             Some(live) => {
                 let target = attribute(live, "target", "dev").unwrap_or_default();
@@ -185,6 +189,19 @@ fn adjust_disks(
         }
     }
     Ok(!await_detached(domain, &detached)?)
+}
+
+/// Plugs a `device` without an address into a free root port, or else into the bridge.
+fn attach_anywhere(
+    domain: &Domain,
+    xml: &str,
+    device: &str,
+    pci_slot: Option<u8>,
+) -> Result<(), Error> {
+    let attach =
+        |device: &str| domain.attach_device_flags(device, sys::VIR_DOMAIN_AFFECT_LIVE).map(drop);
+    attach(device)
+        .or_else(|error| attach(&domain_xml::on_bridge(device, pci_slot, xml).ok_or(error)?))
 }
 
 /// Returns the highest empty PCIe root port in the live domain `xml`. Disks fill the lowest first.

@@ -108,7 +108,7 @@ impl Transaction<'_> {
     /// Builds the record of a new VM, which has no host yet. Fails if its id or name is already in
     /// use, or if it exceeds the project's quota.
     pub(crate) fn new_vm(&self, new: &NewVm, (boot, media): BootMedia) -> Result<Vm, Rejection> {
-        let spec = normalize(&new.spec, None, boot.as_ref())?;
+        let spec = normalize(&new.spec, None, boot.as_ref(), None)?;
         let manifest = vm_manifest(new.id, self.target_project(), &new.name, &spec);
         self.require_project(&manifest.project)?;
         self.resources.vms.check_new(&manifest)?;
@@ -383,10 +383,11 @@ fn normalize(
     spec: &VmSpec,
     previous: Option<&VmSpec>,
     boot: Option<&ImageBoot>,
+    seed_slot: Option<u8>,
 ) -> Result<VmSpec, Rejection> {
-    spec.normalized(previous, boot.and_then(ImageBoot::disk).is_some()).map_err(|error| {
-        Rejection::invalid(&error.field, format!("{} {}", error.field, error.message))
-    })
+    spec.normalized_around(seed_slot, previous, boot.and_then(ImageBoot::disk).is_some()).map_err(
+        |error| Rejection::invalid(&error.field, format!("{} {}", error.field, error.message)),
+    )
 }
 
 /// Rejects placing a VM on `host` if the scheduler found any `reasons` why the host is unsuitable.

@@ -144,7 +144,7 @@ pub(crate) fn baseline(state: &State, spec: &VmSpec, host: &Host) -> Option<Plat
     };
     let hardware_version =
         peers.iter().map(|(peer, _)| peer.hardware_version).fold(own.hardware_version, Ord::min);
-    Some(PlatformPin { machine, cpu_model, cpu_features, hardware_version })
+    Some(PlatformPin { machine, cpu_model, cpu_features, hardware_version, seed_pci_slot: None })
 }
 
 /// Lists the distinct platforms of the hosts that have `labels`, each with its number of hosts.

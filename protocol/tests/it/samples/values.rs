@@ -263,6 +263,7 @@ pub(super) fn desired_set() -> DesiredSet {
 
 pub(crate) fn pin() -> PlatformPin {
     PlatformPin {
+        seed_pci_slot: None,
         machine: local_name("pc-q35-7.2"),
         cpu_model: local_name("EPYC"),
         cpu_features: ["avx2", "rfds-clear"].into_iter().collect(),

@@ -51,13 +51,14 @@ pub(super) fn change(
         let link = network::resolve_link(connection, &nic.link, bridge)?;
         let digits = nic.mac.to_string().replace(':', "");
         let end = format!("<alias name='{ALIAS_PREFIX}{digits}'/></interface>");
-        let attach = |pci_slot| {
+        let device = |pci_slot| {
             let nic = DomainNic { link: link.clone(), pci_slot, ..nic.clone() };
-            let device = domain_xml::interface(&nic, spec).replace("</interface>", &end);
-            domain.attach_device_flags(&device, sys::VIR_DOMAIN_AFFECT_LIVE)
+            domain_xml::interface(&nic, spec).replace("</interface>", &end)
         };
         // A guest with pending changes may still have another device at the NIC's PCI address.
-        attach(nic.pci_slot).or_else(|_| attach(None))?;
+        if domain.attach_device_flags(&device(nic.pci_slot), sys::VIR_DOMAIN_AFFECT_LIVE).is_err() {
+            super::attach_anywhere(domain, &xml, &device(None), nic.pci_slot)?;
+        }
     }
     Ok(())
 }

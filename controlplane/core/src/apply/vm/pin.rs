@@ -1,6 +1,6 @@
 //! Sets and changes the machine version and CPU that a VM keeps on every host.
 
-use novacron_protocol::vm::{HardwareVersion, PlatformPin};
+use novacron_protocol::vm::{HardwareVersion, PlatformPin, TargetState, VmSpec};
 use novacron_protocol::{HostId, LogIndex, VmId};
 
 use super::check_feasible;
@@ -36,7 +36,8 @@ impl Transaction<'_> {
         self.admit(vm, VmRequest::Repin)?;
         let host =
             self.host_of(vm).ok_or_else(|| conflict!("cannot repin {vm}: it has no host"))?;
-        let pin = platform::baseline(self, &vm.spec, host);
+        let pin = platform::baseline(self, &vm.spec, host)
+            .map(|pin| PlatformPin { seed_pci_slot: seed_pci_slot(vm), ..pin });
         if let Some(pin) = pin.filter(|pin| vm.status.pin.as_ref() != Some(pin)) {
             // A live update in progress would report that the guest has the new hardware.
             if let Some(open) = self.open_operation_of(id).filter(|_| vm.is_updating_live()) {
@@ -50,6 +51,18 @@ impl Transaction<'_> {
             self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         }
         Ok(Outcome::Stored(ResourceId::Vm(id)))
+    }
+
+    /// Returns the PCI position that the cloud-init seed of `vm` keeps after an edit to `spec`. Linux
+    /// names a hot-plugged disk after the seed, and must find that order again at its next boot.
+    pub(super) fn seed_slot_after_edit(&self, vm: &Vm, spec: &VmSpec) -> Option<u8> {
+        let is_live =
+            vm.status.target != TargetState::Stopped && spec.disks.len() != vm.spec.disks.len();
+        let disks = vm.spec.disks.iter().map(|it| it.pci_slot).chain([vm.spec.root.pci_slot]);
+        let used = disks.chain(vm.spec.networks.iter().map(|it| it.pci_slot)).flatten().max();
+        let next = (is_live && vm.status.pin.is_some() && !self.is_from_0_2)
+            .then(|| used.unwrap_or(0) + 1);
+        seed_pci_slot(vm).or(next)
     }
 
     /// Updates the parts of a VM's pin whose spec fields were edited. Rejects an edit that asks for
@@ -80,6 +93,10 @@ impl Transaction<'_> {
     }
 }
 
+fn seed_pci_slot(vm: &Vm) -> Option<u8> {
+    vm.status.pin.as_ref()?.seed_pci_slot
+}
+
 /// Limits `pin` to the hardware version that `vm` has, because only a repin may add devices to an
 /// installed guest.
 fn with_hardware_of(vm: &Vm, pin: PlatformPin) -> PlatformPin {
@@ -89,7 +106,11 @@ fn with_hardware_of(vm: &Vm, pin: PlatformPin) -> PlatformPin {
         (None, None) => HardwareVersion::V1,
         (None, Some(_)) => return pin,
     };
-    PlatformPin { hardware_version: kept.min(pin.hardware_version), ..pin }
+    PlatformPin {
+        hardware_version: kept.min(pin.hardware_version),
+        seed_pci_slot: seed_pci_slot(vm),
+        ..pin
+    }
 }
 
 /// Replaces the pin of `vm`. Call this before each increase of its `hardware_revision`, which would
