@@ -2,12 +2,13 @@
 
 use novacron_protocol::backup::catalog::{
     BackupDisk, BackupMetadata, BackupMetadataError, DesiredBackup, NVRAM_ATTACHMENT, ROOT_DISK,
-    TPM_ATTACHMENT, USER_DATA_ATTACHMENT,
+    TPM_ATTACHMENT, USER_DATA_ATTACHMENT, VOLUME_DISK,
 };
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::storage::replica::ReplicaFileRole;
+use novacron_protocol::vm::{DataDisk, VmSpec};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ByteCount, ObjectId};
+use novacron_protocol::{ByteCount, Name, ObjectId, VcpuCount, VolumeId};
 use novacron_repository::access::OpenError;
 use novacron_repository::store::Throttle;
 use novacron_repository::{
@@ -22,7 +23,8 @@ use crate::storage::copy::capture::{Capture, CaptureError, CapturedDisk, Trackin
 /// The inputs of an attempt.
 pub(super) struct BackupAttempt {
     pub(super) request: DesiredBackup,
-    pub(super) vm: DesiredVm,
+    /// `None` for a volume.
+    pub(super) vm: Option<DesiredVm>,
     pub(super) access: RepositoryAccess,
     pub(super) copier: DiskCopier,
     pub(super) throttle: Throttle,
@@ -97,14 +99,14 @@ impl BackupAttempt {
         // The VM has come from another host, or its latest backup was deleted. Without a parent,
         // most of its data would be sent again.
         if parents.is_empty() {
-            let found = repository.find_parent(&self.vm.id.to_string(), progress)?;
+            let found = repository.find_parent(&self.request.origin.vm.to_string(), progress)?;
             parents.extend(found.and_then(|manifest| self.with_metadata(manifest)));
         }
         let parent = parents.into_iter().max_by_key(|(_, metadata)| metadata.sequence());
         let point = parent.as_ref().filter(|_| !request.full).map(|(_, metadata)| metadata.point);
         let tracking = Tracking { consumer: request.repository.to_string(), parent: point };
-        let capture = self.copier.capture(&self.vm, &tracking, &self.cancel)?;
-        let metadata = self.describe(&capture, parent.as_ref().map(|(_, metadata)| metadata));
+        let (spec, capture) = self.capture(&tracking)?;
+        let metadata = self.describe(spec, &capture, parent.as_ref().map(|(_, metadata)| metadata));
         metadata.check()?;
         let parent = parent.as_ref().map(|(manifest, _)| manifest);
         if let Err(error) = self.write(&repository, &capture, &metadata, parent, progress) {
@@ -114,6 +116,9 @@ impl BackupAttempt {
         }
         let full_read = match request.full {
             true => Some("a full read was requested".to_owned()),
+            false if self.vm.is_none() => {
+                Some("the changes of a volume are not tracked".to_owned())
+            }
             false => {
                 self.saved_disks(&capture).find_map(|it| Some(it.full_read.as_ref()?.to_string()))
             }
@@ -121,10 +126,30 @@ impl BackupAttempt {
         Ok(StoredBackup { metadata, full_read })
     }
 
+    /// Captures the VM or volume. Returns it with the spec of a VM that can take its disks.
+    fn capture(&self, tracking: &Tracking) -> Result<(VmSpec, Capture), CaptureError> {
+        if let Some(vm) = &self.vm {
+            return Ok((vm.spec.clone(), self.copier.capture(vm, tracking, &self.cancel)?));
+        }
+        let name: Name = VOLUME_DISK.parse().expect("the constant is a valid name");
+        let id = VolumeId::from_uuid(self.request.origin.vm.as_uuid());
+        let (volume, capture) = self.copier.capture_volume(id, name.clone(), &self.cancel)?;
+        let disks = vec![DataDisk { pool: volume.pool, ..DataDisk::new(name, volume.size) }];
+        Ok((
+            VmSpec {
+                disks,
+                networks: Vec::new(),
+                ..VmSpec::new(VcpuCount(1), ByteCount::mib(64), None)
+            },
+            capture,
+        ))
+    }
+
     /// Returns the captured disks that belong in a backup.
     fn saved_disks<'a>(&'a self, capture: &'a Capture) -> impl Iterator<Item = &'a CapturedDisk> {
         capture.disks.iter().filter(|captured| {
-            let mut skipped = self.vm.spec.disks.iter().filter(|disk| disk.skip_backup);
+            let mut skipped =
+                self.vm.iter().flat_map(|vm| &vm.spec.disks).filter(|disk| disk.skip_backup);
             skipped.all(|disk| captured.role != ReplicaFileRole::Data(disk.name.clone()))
         })
     }
@@ -144,11 +169,16 @@ impl BackupAttempt {
 
     fn with_metadata(&self, manifest: Manifest) -> Option<(Manifest, BackupMetadata)> {
         let metadata = BackupMetadata::from_bytes(&manifest.metadata).ok()?;
-        (metadata.origin.vm == self.vm.id).then_some((manifest, metadata))
+        (metadata.origin.vm == self.request.origin.vm).then_some((manifest, metadata))
     }
 
-    fn describe(&self, capture: &Capture, parent: Option<&BackupMetadata>) -> BackupMetadata {
-        let mut spec = self.vm.spec.clone();
+    fn describe(
+        &self,
+        mut spec: VmSpec,
+        capture: &Capture,
+        parent: Option<&BackupMetadata>,
+    ) -> BackupMetadata {
+        let vm = self.vm.as_ref();
         spec.cloud_init.user_data = None;
         spec.cloud_init.user_data_secret = None;
         spec.cloud_init.sealed_user_data = None;
@@ -165,15 +195,14 @@ impl BackupAttempt {
             sequence: Some(BackupMetadata::sequence_after(parent, capture.at)),
             point: capture.point,
             spec,
-            pin: self.vm.pin.clone(),
-            disk_ids: self.vm.disk_ids.clone(),
-            addresses: self
-                .vm
-                .ports
+            pin: vm.and_then(|vm| vm.pin.clone()),
+            disk_ids: vm.map(|vm| vm.disk_ids.clone()).unwrap_or_default(),
+            addresses: vm
                 .iter()
+                .flat_map(|vm| &vm.ports)
                 .map(|port| (port.slot, port.addresses.clone()))
                 .collect(),
-            boot: self.vm.boot.clone(),
+            boot: vm.and_then(|vm| vm.boot.clone()),
             disks: self.saved_disks(capture).map(disk).collect(),
             consistency: capture.consistency,
         }
@@ -189,15 +218,16 @@ impl BackupAttempt {
     ) -> Result<Manifest, RepositoryError> {
         let names = metadata.disks.iter().map(|disk| disk.name.as_str());
         let disks = names.zip(self.saved_disks(capture).map(|disk| -> &dyn DiskSource { disk }));
+        let user_data = self.vm.as_ref().and_then(|vm| vm.spec.cloud_init.user_data.as_deref());
         let attachments = [
             (NVRAM_ATTACHMENT, capture.firmware.nvram.as_deref()),
             (TPM_ATTACHMENT, capture.firmware.tpm.as_deref()),
-            (USER_DATA_ATTACHMENT, self.vm.spec.cloud_init.user_data.as_deref().map(str::as_bytes)),
+            (USER_DATA_ATTACHMENT, user_data.map(str::as_bytes)),
         ];
         let attachments = attachments.into_iter().filter_map(|(name, data)| Some((name, data?)));
         let request = BackupRequest {
             id: &self.request.manifest.to_string(),
-            group: &self.vm.id.to_string(),
+            group: &self.request.origin.vm.to_string(),
             created_ms: metadata.taken_at.0,
             parent,
             verify: self.request.full,

@@ -108,6 +108,7 @@ mod tests {
             project: "default".parse().unwrap(),
             schedule: "nightly".parse().ok(),
             started_at: Timestamp(n),
+            is_volume: false,
         };
         let [manifest, repository] = [Uuid::new_v4(), Uuid::nil()].map(ObjectId::from_uuid);
         DesiredBackup { manifest, repository, origin, parent: None, full: false }

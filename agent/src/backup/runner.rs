@@ -152,7 +152,14 @@ impl BackupRunner {
         let Some((vm_name, project)) = names else { return failed(&AttemptError::VmGone) };
         let project = project.unwrap_or_else(|| DEFAULT_PROJECT.parse().expect("a valid name"));
         let started_at = self.0.clock.timestamp();
-        let origin = BackupOrigin { vm, vm_name, project, schedule: Some(schedule), started_at };
+        let origin = BackupOrigin {
+            vm,
+            vm_name,
+            project,
+            schedule: Some(schedule),
+            started_at,
+            is_volume: false,
+        };
         let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
         let cancel = CancellationToken::new();
         let _guard = cancel.clone().drop_guard();
@@ -259,7 +266,7 @@ impl BackupRunner {
         let permit = cancel.run_until_cancelled(self.0.transfers.acquire()).await;
         let _permit = permit.ok_or(AttemptError::Cancelled)?;
         let attempt = self.prepare(request, cancel)?;
-        if rollbacks.is_some_and(|it| it != attempt.vm.rollbacks) {
+        if rollbacks.zip(attempt.vm.as_ref()).is_some_and(|(it, vm)| it != vm.rollbacks) {
             return Err(AttemptError::DataReplaced);
         }
         self.set_activity(request, BackupActivity::Transferring(Arc::clone(progress)));
@@ -284,10 +291,12 @@ impl BackupRunner {
         let known = self.0.assignment.lock();
         let access = known.desired.repositories.iter().find(|it| it.id == request.repository);
         let access = access.ok_or(AttemptError::NoRepository)?.clone();
-        let vm = known.vm(request.origin.vm).ok_or(AttemptError::VmGone)?.clone();
-        if !known.ready.contains(&vm.id) {
-            return Err(AttemptError::VmBusy);
-        }
+        let vm = match known.vm(request.origin.vm) {
+            _ if request.origin.is_volume => None,
+            None => return Err(AttemptError::VmGone),
+            Some(vm) if !known.ready.contains(&vm.id) => return Err(AttemptError::VmBusy),
+            vm => vm.cloned(),
+        };
         let (copier, throttle) = (self.0.copier.clone(), Arc::clone(&self.0.throttle));
         let (request, cancel) = (request.clone(), cancel.clone());
         Ok(BackupAttempt { request, vm, access, copier, throttle, cancel })

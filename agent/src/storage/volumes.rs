@@ -11,6 +11,7 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_protocol::backup::catalog::VOLUME_DISK;
 use novacron_protocol::limits::{NAME_LEN_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::storage::trash::{TrashKind, TrashPart, TrashedDisk};
 use novacron_protocol::storage::volume::{Volume, VolumeRequest};
@@ -318,8 +319,11 @@ fn parse(file: &str) -> Option<(VolumeId, Name, Option<Name>)> {
 }
 
 /// Builds a volume name from the VM and disk names, such as `web-1-data`, truncated to
-/// `NAME_LEN_MAX`.
+/// `NAME_LEN_MAX`. A restored volume has just the name of the VM that carried it.
 fn name_of(vm: &Name, disk: &str) -> Name {
+    if disk == VOLUME_DISK {
+        return vm.clone();
+    }
     let text: String = format!("{vm}-{disk}").chars().take(NAME_LEN_MAX).collect();
     text.trim_end_matches('-').parse().expect("a prefix of two joined names is a valid name")
 }

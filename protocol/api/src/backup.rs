@@ -35,6 +35,9 @@ pub struct BackupView {
     /// The VM's current name, or its name in the backup if `vm_exists` is false.
     pub vm_name: Name,
     pub vm_exists: bool,
+    /// Whether this is the backup of a detached volume, which the three fields above then describe.
+    #[serde(default)]
+    pub is_volume: bool,
     pub repository: Option<Name>,
     /// Id of the backup in the repository. Copies in other repositories share it.
     pub manifest: ObjectId,
@@ -103,7 +106,8 @@ pub enum RestoreDestination {
         #[serde(default)]
         disks: Vec<Name>,
     },
-    /// Creates a VM with the spec in the backup.
+    /// Creates a VM with the spec in the backup. The backup of a volume becomes a volume: its VM
+    /// never starts, and exists only until the operation ends.
     NewVm {
         name: Name,
         /// Name of the VM's host. By default, the scheduler chooses one.

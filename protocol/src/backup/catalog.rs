@@ -13,7 +13,7 @@ use crate::limits::{COMMAND_BYTES_MAX, DISKS_MAX, TEXT_LEN_MAX};
 use crate::storage::image::ImageBoot;
 use crate::storage::missing::DiskIds;
 use crate::vm::{PlatformPin, VmSpec};
-use crate::{ByteCount, Millis, Name, ObjectId, Timestamp, VmId};
+use crate::{ByteCount, Millis, Name, ObjectId, Timestamp, VmId, VolumeId};
 
 /// Name of the manifest attachment that holds the UEFI variables.
 pub const NVRAM_ATTACHMENT: &str = "nvram";
@@ -23,6 +23,8 @@ pub const TPM_ATTACHMENT: &str = "tpm";
 pub const USER_DATA_ATTACHMENT: &str = "user-data";
 /// Name of the root disk in a backup. Data disks have their names from the VM's spec.
 pub const ROOT_DISK: &str = "root";
+/// Name of the only disk in the backup of a volume.
+pub const VOLUME_DISK: &str = "volume";
 
 /// The VM that a backup belongs to, and what started the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +35,17 @@ pub struct BackupOrigin {
     /// `None` for a manual backup.
     pub schedule: Option<Name>,
     pub started_at: Timestamp,
+    /// Whether `vm` and `vm_name` are the id and name of a detached volume. Its backup describes a
+    /// VM that has only the disk [`VOLUME_DISK`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_volume: bool,
+}
+
+impl BackupOrigin {
+    /// The volume that was backed up, unless it was a VM.
+    pub fn volume(&self) -> Option<VolumeId> {
+        self.is_volume.then(|| VolumeId::from_uuid(self.vm.as_uuid()))
+    }
 }
 
 /// The description of a complete backup. A manifest stores it as CBOR.

@@ -18,10 +18,11 @@ use std::time::Duration;
 use failure::FirstFailure;
 use novacron_daemon::Clock;
 use novacron_protocol::backup::catalog::BackupConsistency;
-use novacron_protocol::storage::replica::ReplicaFile;
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::DiskOrigin;
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ObjectId, Timestamp, VmId};
+use novacron_protocol::{ByteCount, Name, ObjectId, Timestamp, VmId, VolumeId};
 use session::{CaptureSession, SessionWatcher, check_reserve};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -30,7 +31,7 @@ use super::DiskCopier;
 use super::claims::DiskClaim;
 use crate::disk::nbd::QemuNbd;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan, ExportedDisk};
-use crate::disk::{DiskLocation, link, qemu_img};
+use crate::disk::{DiskLocation, StorageError, link, qemu_img};
 use crate::hypervisor::Hypervisor;
 use crate::storage::layout::{CopyPlan, FirmwareState, file_name, replica_file};
 
@@ -92,6 +93,30 @@ impl DiskCopier {
             false => Vec::new(),
         };
         self.serve(claim, point, disks, [cancellation.clone(), preemption])
+    }
+
+    /// Captures a detached volume as the data disk `name`. Its changes are not tracked.
+    pub(crate) fn capture_volume(
+        &self,
+        id: VolumeId,
+        name: Name,
+        cancellation: &CancellationToken,
+    ) -> CaptureResult<(Volume, Capture)> {
+        let preemption = CancellationToken::new();
+        let claim = self.await_claim(VmId::from_uuid(id.as_uuid()), &preemption, cancellation)?;
+        let (volume, stored) = self.vms.volumes().locate(id)?;
+        if volume.size == ByteCount::ZERO {
+            return Err(StorageError::Refused(format!("cannot read {}", stored.location())).into());
+        }
+        let disk = TrackedDisk {
+            file: ReplicaFile { role: ReplicaFileRole::Data(name), pool: stored.pool.clone() },
+            location: stored.location(),
+            found: DiskBitmaps { size_bytes: volume.size.0, ..DiskBitmaps::default() },
+            changes: Err(FullRead::NoParent),
+            top_layer: None,
+        };
+        let point = ObjectId::from_uuid(Uuid::now_v7());
+        Ok((volume, self.serve(claim, point, vec![disk], [cancellation.clone(), preemption])?))
     }
 
     /// Captures those sources of `copies` that the guest has open, and returns their plans in the order

@@ -19,13 +19,18 @@ use crate::wait::{self, Detach};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CatalogCommand {
-    /// Back up a running or stopped VM
+    /// Back up a running or stopped VM, or a detached volume
     #[command(after_help = "Examples:
   novacron backup create db1
-  novacron backup create db1 --repository offsite --protect")]
+  novacron backup create db1 --repository offsite --protect
+  novacron backup create --volume archive")]
     Create {
         /// Name or ID of the VM
-        vm: String,
+        #[arg(required_unless_present = "volume")]
+        vm: Option<String>,
+        /// Back up this volume instead of a VM
+        #[arg(long, conflicts_with = "vm")]
+        volume: Option<String>,
         /// Store the backup in this repository instead of the default one
         #[arg(long)]
         repository: Option<Name>,
@@ -40,7 +45,7 @@ pub(crate) enum CatalogCommand {
     },
     /// List backups, newest first
     List {
-        /// List only the backups of this VM, which may be deleted
+        /// List only the backups of this VM or volume, which may be deleted
         #[arg(long)]
         vm: Option<String>,
         /// List only the backups in this repository
@@ -96,8 +101,22 @@ pub(super) fn run(invocation: &Invocation, command: CatalogCommand) -> CliResult
         output.print(&backup.value, format!("backup {} is {action}ed\n", meta.name))
     };
     match command {
-        CatalogCommand::Create { vm, repository, full, protect, detach } => {
-            create(invocation, &vm, &CreateBackup { repository, full, protected: protect }, detach)
+        CatalogCommand::Create { vm, volume, repository, full, protect, detach } => {
+            let target = match vm {
+                Some(vm) => {
+                    format!("/vms/{}/backups", resolve::find::<VmView>(client, &vm)?.view.meta.id)
+                }
+                None => format!(
+                    "/volumes/{}/backups",
+                    novacron_client::encode(&volume.unwrap_or_default())
+                ),
+            };
+            create(
+                invocation,
+                &target,
+                &CreateBackup { repository, full, protected: protect },
+                detach,
+            )
         }
         CatalogCommand::List { vm, repository, scope } => {
             let vm = vm.as_deref().map(|vm| ("vm", vm));
@@ -137,10 +156,9 @@ fn operation_of(response: &RawResponse) -> CliResult<JsonResponse<OperationView>
     wait::started_by(response)?.ok_or_else(|| CliError::new("the server started no operation"))
 }
 
-fn create(invocation: &Invocation, vm: &str, body: &CreateBackup, detach: Detach) -> CliResult {
+fn create(invocation: &Invocation, target: &str, body: &CreateBackup, detach: Detach) -> CliResult {
     let client = invocation.client()?;
-    let target = format!("/vms/{}/backups", resolve::find::<VmView>(client, vm)?.view.meta.id);
-    let operation = operation_of(&client.execute(&ApiRequest::post_json(&target, body))?)?;
+    let operation = operation_of(&client.execute(&ApiRequest::post_json(target, body))?)?;
     if detach.is_set() {
         return invocation.output.print(&operation.value, format!("{}\n", operation.view.meta.id));
     }
@@ -198,7 +216,10 @@ fn fields(backup: &BackupView) -> Fields {
         .push("name", Cell::new(&backup.meta.name))
         .push("id", Cell::dim(backup.meta.id))
         .push("state", state(backup))
-        .push("vm", Cell::new(format!("{}{deleted}", backup.vm_name)))
+        .push(
+            if backup.is_volume { "volume" } else { "vm" },
+            Cell::new(format!("{}{deleted}", backup.vm_name)),
+        )
         .push("taken", Cell::new(backup.taken_at))
         .push("repository", Cell::or_dash(backup.repository.as_ref()))
         .push("manifest", Cell::dim(backup.manifest))

@@ -38,7 +38,7 @@ pub(crate) enum RestoreCommand {
 pub(crate) struct RestoreArgs {
     /// Name or ID of the backup
     backup: String,
-    /// Create a VM with this name
+    /// Create a VM with this name, or a volume from a volume's backup
     #[arg(long = "as", value_name = "NAME", group = "destination")]
     name: Option<Name>,
     /// Replace the disks of the VM that was backed up, discarding their current data
@@ -91,16 +91,17 @@ pub(super) fn run(invocation: &Invocation, command: RestoreCommand) -> CliResult
 fn restore(invocation: &Invocation, args: RestoreArgs) -> CliResult {
     let RestoreArgs { backup, name, in_place, disks, host, start, live, detach, .. } = args;
     let client = invocation.client()?;
-    let (backup, vm) = match name.clone().filter(|_| args.from_project.is_some()) {
-        Some(name) => (novacron_client::encode(&backup), name),
+    let (backup, vm, is_volume) = match name.clone().filter(|_| args.from_project.is_some()) {
+        Some(name) => (novacron_client::encode(&backup), name, false),
         None => {
             let found = resolve::find::<BackupView>(client, &backup)?.view;
-            (found.meta.id.to_string(), name.clone().unwrap_or(found.vm_name))
+            (found.meta.id.to_string(), name.clone().unwrap_or(found.vm_name), found.is_volume)
         }
     };
     let (start, result) = match (live, start) {
         (true, _) => (RestoreStart::Live, "is running while its data arrives"),
         (false, true) => (RestoreStart::Start, "is restored and running"),
+        (false, false) if is_volume => (RestoreStart::LeaveStopped, "is restored as a volume"),
         (false, false) => (RestoreStart::LeaveStopped, "is restored and stopped"),
     };
     let summary = format!("{vm} {result}");

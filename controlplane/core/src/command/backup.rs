@@ -27,6 +27,8 @@ pub enum BackupCommand {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         purge: bool,
     },
+    /// Like `Start`, for the detached volume whose id is given as `vm`.
+    StartVolume(NewBackup),
 }
 
 /// A request for a manual backup.
@@ -45,6 +47,7 @@ impl BackupCommand {
     pub(super) fn version(&self) -> Version {
         match self {
             Self::Start(_)
+            | Self::StartVolume(_)
             | Self::Record { .. }
             | Self::SetProtected { .. }
             | Self::Delete { .. } => Version::FIRST,

@@ -430,6 +430,7 @@ impl TestMember {
             project: project.parse().unwrap(),
             schedule: "nightly".parse().ok(),
             started_at: self.clock.timestamp(),
+            is_volume: false,
         };
         let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
         let outcome = BackupOutcome::Failed { reason: "no space".to_owned() };

@@ -1,19 +1,22 @@
-// Starts a backup of a VM.
+// Starts a backup of a VM or a volume.
 
 import { useState } from "react";
 import { api, type Schema, unwrap, useList, usePermissions } from "~/api";
 import { CheckboxField, FormDialog, SelectField, TextField } from "~/ui";
 
 type Target = Pick<Schema<"VmView">, "id" | "name" | "project">;
+type Props = ({ vm: Target } | { volume: Target }) & { onClose: () => void };
 
 /** Users who may not list repositories type the name of one. */
-export function BackupDialog({ vm, onClose }: { vm: Target; onClose: () => void }) {
+export function BackupDialog({ onClose, ...of }: Props) {
+  const { id, name, project } = "vm" in of ? of.vm : of.volume;
   const enabled = usePermissions().can("read", "repositories");
   const repositories = useList("/api/v1/repositories", {}, { enabled, all: true });
   const [repository, setRepository] = useState("");
   const [full, setFull] = useState(false);
   const [protect, setProtect] = useState(false);
-  const params = { path: { vm: vm.id }, query: { project: vm.project } };
+  const params = { path: { vm: id, volume: id }, query: { project } };
+  const path = "vm" in of ? "/api/v1/vms/{vm}/backups" : "/api/v1/volumes/{volume}/backups";
   const body = { repository: repository || null, full, protected: protect };
   const field = {
     label: "Repository",
@@ -24,9 +27,9 @@ export function BackupDialog({ vm, onClose }: { vm: Target; onClose: () => void 
   const options = [{ value: "", label: "Default" }, ...repositories.items.map((it) => it.name)];
   return (
     <FormDialog
-      title={`Back up ${vm.name}`}
+      title={`Back up ${name}`}
       submitLabel="Back up"
-      onSubmit={() => unwrap(api.POST("/api/v1/vms/{vm}/backups", { params, body }))}
+      onSubmit={() => unwrap(api.POST(path, { params, body }))}
       onClose={onClose}
     >
       {enabled ? (

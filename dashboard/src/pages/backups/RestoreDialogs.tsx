@@ -35,7 +35,8 @@ function useRestore(backup: Backup) {
     const accepted = await unwrap(api.POST("/api/v1/backups/{backup}/restore", request));
     for (const warning of accepted.warnings ?? []) toast(warning, "warn");
     waitForOperation(accepted.operation).catch(showError);
-    if (accepted.vm) await navigate(paths.vm(accepted.vm));
+    if (backup.is_volume) await navigate("/volumes");
+    else if (accepted.vm) await navigate(paths.vm(accepted.vm));
   }
   const startField = (
     <SelectField label="Start the VM" options={STARTS} value={start} onChange={setStart} />
@@ -90,6 +91,24 @@ export function RestoreAsNewDialog({ backup, onClose }: Props) {
           onChange={setKeepIdentity}
         />
       )}
+    </FormDialog>
+  );
+}
+
+/** Creates a volume from the backup of one. */
+export function RestoreVolumeDialog({ backup, onClose }: Props) {
+  const [name, setName] = useState(backup.vm_name + (backup.vm_exists ? "-restored" : ""));
+  const [host, setHost] = useState("");
+  const { restore } = useRestore(backup);
+  return (
+    <FormDialog
+      title={`Restore ${backup.name} as a new volume`}
+      submitLabel="Restore"
+      onSubmit={() => restore({ type: "new-vm", name, host: host || null })}
+      onClose={onClose}
+    >
+      <TextField label="Name" name="/to/name" required value={name} onChange={setName} />
+      <TextField label="Host" name="/to/host" placeholder="Any" value={host} onChange={setHost} />
     </FormDialog>
   );
 }

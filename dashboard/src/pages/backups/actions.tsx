@@ -5,7 +5,12 @@ import { offerUndo } from "~/pages/trash/restore";
 import { type MenuItem, type MenuItems, toast } from "~/ui";
 import { useDialog } from "../access/shared";
 import { type Backup, backupParams } from "./backup";
-import { BootTestDialog, RestoreAsNewDialog, RestoreInPlaceDialog } from "./RestoreDialogs";
+import {
+  BootTestDialog,
+  RestoreAsNewDialog,
+  RestoreInPlaceDialog,
+  RestoreVolumeDialog,
+} from "./RestoreDialogs";
 
 const showError = (error: unknown) => toast(errorText(error), "danger");
 
@@ -38,15 +43,17 @@ export function useBackupActions(onRemoved?: () => void) {
       onRemoved?.();
     }
     const hasData = ["complete", "damaged"].includes(state);
+    const isVm = hasData && !backup.is_volume;
     const restore = (label: string, Dialog: typeof BootTestDialog): MenuItem => ({
       label,
       needs: ["connect", "backups", project],
       onSelect: () => open(<Dialog backup={backup} onClose={close} />),
     });
     return [
-      hasData && restore("Restore as a new VM", RestoreAsNewDialog),
-      hasData && backup.vm_exists && restore("Restore in place", RestoreInPlaceDialog),
-      hasData && restore("Test boot", BootTestDialog),
+      isVm && restore("Restore as a new VM", RestoreAsNewDialog),
+      hasData && !isVm && restore("Restore as a new volume", RestoreVolumeDialog),
+      isVm && backup.vm_exists && restore("Restore in place", RestoreInPlaceDialog),
+      isVm && restore("Test boot", BootTestDialog),
       hasData && {
         label: backup.protected ? "Unprotect" : "Protect",
         needs: [backup.protected ? "delete" : "write", "backups", project],

@@ -33,7 +33,9 @@ export function BackupBadges({ backup }: { backup: Backup }) {
 }
 
 /** Links to a backup's VM, if it still exists. */
-export function BackupVm({ backup: { project, vm_name: name, vm_exists } }: { backup: Backup }) {
+export function BackupVm({ backup }: { backup: Backup }) {
+  const { project, vm_name: name, vm_exists } = backup;
+  if (backup.is_volume) return `${name} (${vm_exists ? "" : "deleted "}volume)`;
   if (!vm_exists) return `${name} (deleted)`;
   return <Link to={paths.vm({ project, name }, "backups")}>{name}</Link>;
 }

@@ -5,6 +5,7 @@ import { useState } from "react";
 import { type Schema, useList, useProject } from "~/api";
 import { formatBytes, MISSING } from "~/lib/format";
 import { useUrlState } from "~/lib/url-state";
+import { BackupDialog } from "~/pages/backups/BackupDialog";
 import { Button, CopyButton, EmptyState, Page, SearchInput, Table } from "~/ui";
 import {
   CreateVolumeDialog,
@@ -88,6 +89,11 @@ export default function VolumesPage() {
             label: "Move",
             needs: ["write", "volumes", volume.project],
             onSelect: () => setOpen({ View: MoveVolumeDialog, volume }),
+          },
+          {
+            label: "Back up",
+            needs: ["write", "backups", volume.project],
+            onSelect: () => setOpen({ View: BackupDialog, volume }),
           },
           {
             label: "Delete",

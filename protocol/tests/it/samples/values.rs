@@ -350,8 +350,14 @@ pub(super) fn backup_report() -> BackupReport {
     let [manifest, repository] =
         [1, 2].map(Uuid::from_u128).map(novacron_protocol::ObjectId::from_uuid);
     let [vm_name, project] = ["db", "shop"].map(|name| name.parse().unwrap());
-    let origin =
-        BackupOrigin { vm: vm(), vm_name, project, schedule: None, started_at: Timestamp(3) };
+    let origin = BackupOrigin {
+        vm: vm(),
+        vm_name,
+        project,
+        schedule: None,
+        started_at: Timestamp(3),
+        is_volume: false,
+    };
     let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
     BackupReport { request, outcome: BackupOutcome::Failed { reason: "no space".to_owned() } }
 }

@@ -88,6 +88,7 @@ impl HostBackups {
                 project: DEFAULT_PROJECT.parse().expect("the name is valid"),
                 schedule: Some(schedules[&job.0].0.name.clone()),
                 started_at: at,
+                is_volume: false,
             };
             let (manifest, repository) = (ObjectId::from_uuid(rng.uuid()), repository::id());
             let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };

@@ -8,7 +8,7 @@ use novacron_protocol::backup::catalog::{
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::storage::trash::derived_id;
-use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, UtcTime, VmId};
+use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, UtcTime, VmId, VolumeId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -32,7 +32,8 @@ impl Lifecycle for BackupSpec {
 impl Transaction<'_> {
     pub(crate) fn execute_backup(&mut self, command: &BackupCommand) -> ApplyResult {
         match command {
-            BackupCommand::Start(new) => self.start_backup(new),
+            BackupCommand::Start(new) => self.back_up_vm(new),
+            BackupCommand::StartVolume(new) => self.back_up_volume(new),
             BackupCommand::Record { host, report } => self.record_backup_report(*host, report),
             BackupCommand::SetProtected { backup, protected } => {
                 self.protect_backup(*backup, *protected)
@@ -43,29 +44,68 @@ impl Transaction<'_> {
         }
     }
 
-    fn start_backup(&mut self, new: &NewBackup) -> ApplyResult {
-        let NewBackup { id, operation, full, protected, .. } = *new;
+    fn back_up_vm(&mut self, new: &NewBackup) -> ApplyResult {
         let vm = self.resources.vms.require(new.vm)?;
         self.require_capability(vm, Capability::Backup)?;
-        let repository = self.repository_for(&vm.meta.project, new.repository.as_ref())?.meta.id;
-        let refuse = |cause: &str| Err(conflict!("cannot back up {vm}: {cause}"));
-        let Some(host) = vm.status.host else { return refuse("it has no host yet") };
+        let host =
+            vm.status.host.ok_or_else(|| conflict!("cannot back up {vm}: it has no host yet"))?;
         self.admit(vm, VmRequest::BackUp)?;
+        self.start_backup(new, host, (vm.meta.project.clone(), vm.meta.name.clone()), false)
+    }
+
+    fn back_up_volume(&mut self, new: &NewBackup) -> ApplyResult {
+        let (id, project) = (VolumeId::from_uuid(new.vm.as_uuid()), self.target_project());
+        let (host, volume) = self
+            .volume_in(&project, id)
+            .ok_or_else(|| Rejection::not_found(format!("volume {id}")))?;
+        let cause = if let Some(vm) = self.volume_user(id) {
+            format!("{vm} has claimed it")
+        } else if host.status.deleted.contains(&id) || self.volume_move(id).is_some() {
+            "it is being moved or deleted".to_owned()
+        } else {
+            return self.start_backup(new, host.meta.id, (project, volume.name.clone()), true);
+        };
+        Err(conflict!("cannot back up volume {}: {cause}", volume.name))
+    }
+
+    /// Fails while a host may still be reading `volume` for a backup.
+    pub(crate) fn check_not_backing_up(&self, volume: VolumeId) -> Result<(), Rejection> {
+        match self.backups_of(VmId::from_uuid(volume.as_uuid())).find(|it| it.status.job.is_some())
+        {
+            Some(backup) => Err(conflict!(
+                "volume {} is busy: {backup} is still running; wait for it or cancel its operation",
+                backup.spec.origin.vm_name
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn start_backup(
+        &mut self,
+        new: &NewBackup,
+        host: HostId,
+        (project, vm_name): (Name, Name),
+        is_volume: bool,
+    ) -> ApplyResult {
+        let NewBackup { id, operation, full, protected, .. } = *new;
+        let subject = format!("{} {vm_name}", if is_volume { "volume" } else { "VM" });
+        let repository = self.repository_for(&project, new.repository.as_ref())?.meta.id;
         let is_sibling =
             |it: &&Backup| (it.spec.origin.vm, it.spec.repository) == (new.vm, repository);
         if let Some(other) = self.backup_jobs_on(host).find(is_sibling) {
-            return refuse(&format!("{other} is still running"));
+            return Err(conflict!("cannot back up {subject}: {other} is still running"));
         }
         let jobs = self.backup_jobs_on(host).count();
         check_limit(jobs, BACKUP_JOBS_PER_HOST_MAX, "running backups per host")?;
         let origin = BackupOrigin {
             vm: new.vm,
-            vm_name: vm.meta.name.clone(),
-            project: vm.meta.project.clone(),
+            vm_name,
+            project,
             schedule: None,
             started_at: self.clock,
+            is_volume,
         };
-        let message = format!("backup of {vm} started");
+        let message = format!("backup of {subject} started");
         let latest = self
             .backups_of(new.vm)
             .filter(|it| is_sibling(it) && it.status.metadata.is_some())

@@ -16,7 +16,9 @@ use novacron_protocol::vm::{
     DataDisk, DiskOrigin, HaPolicy, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::wire::desired::ObservedVm;
-use novacron_protocol::{Bounded as _, ByteCount, HostId, Name, ObjectId, OperationId, VmId};
+use novacron_protocol::{
+    Bounded as _, ByteCount, HostId, Name, ObjectId, OperationId, VmId, VolumeId,
+};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::vm::check_feasible;
@@ -133,6 +135,9 @@ impl Transaction<'_> {
         operation: OperationId,
     ) -> ApplyResult {
         let backup = self.resources.backups.require(backup)?;
+        if backup.spec.origin.is_volume {
+            return Err(conflict!("cannot restore {backup} in place: restore it as a new volume"));
+        }
         let id = backup.spec.origin.vm;
         let is_usable = |vm: &&Vm| {
             vm.meta.project == backup.meta.project && vm.status.target != TargetState::Absent
@@ -306,6 +311,13 @@ impl Transaction<'_> {
         live: bool,
     ) -> Result<Vm, Rejection> {
         let backup = self.resources.backups.require(backup)?;
+        if backup.spec.origin.is_volume
+            && (new.start == StartPolicy::Start || new.id == backup.spec.origin.vm)
+        {
+            return Err(conflict!(
+                "{backup} is of a volume, which cannot start or keep an identity"
+            ));
+        }
         if let Some(plan) = self.recovery_plan_of(new.id) {
             return Err(conflict!("cannot restore {backup} with its VM's id: {plan} has that VM"));
         }
@@ -456,10 +468,24 @@ impl Transaction<'_> {
             // A failed restore leaves no disks. Any on the host are those of a VM with the same id.
             status.keeps_disks = target.is_some() && restore.purpose == RestorePurpose::NewVm;
         });
+        if target.is_none() && self.source_of(restore).is_some_and(|it| it.spec.origin.is_volume) {
+            return self.leave_as_volume(id);
+        }
         // After a success, the operation ends when the VM has reached its power state.
         let Some(target) = target else { return self.touch(id) };
         self.end_operation_on(OperationSubject::Vm(id), status);
         self.retarget(id, target, StopMode::Force);
+    }
+
+    /// Deletes the VM into which a volume was restored. A disk that names a volume outlives its VM.
+    fn leave_as_volume(&mut self, id: VmId) {
+        let Some(mut vm) = self.vm(id).cloned() else { return };
+        vm.spec
+            .disks
+            .iter_mut()
+            .for_each(|disk| disk.volume = Some(VolumeId::from_uuid(id.as_uuid())));
+        self.put(vm);
+        self.retarget(id, TargetState::Absent, StopMode::Force);
     }
 
     /// Emits the event for the end of a restore, and stores the result of a boot test.

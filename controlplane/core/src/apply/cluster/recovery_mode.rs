@@ -30,7 +30,11 @@ impl Transaction<'_> {
                 | RecoveryCommand::EndTest { .. },
             ))
             | Command::Host(HostCommand::Drain { .. })
-            | Command::Backup(BackupCommand::Start(_) | BackupCommand::Delete { .. }) => true,
+            | Command::Backup(
+                BackupCommand::Start(_)
+                | BackupCommand::StartVolume(_)
+                | BackupCommand::Delete { .. },
+            ) => true,
             Command::Repository(RepositoryCommand::Start { task, .. }) => {
                 matches!(task, MaintenanceTask::Prune { .. })
             }

@@ -123,6 +123,7 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
                 project: x,
                 schedule: None,
                 started_at: Timestamp(0),
+                is_volume: false,
             };
             let kernel = ImageFile {
                 role: FileRole::Kernel,

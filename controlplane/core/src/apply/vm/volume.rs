@@ -37,6 +37,7 @@ impl Transaction<'_> {
                 return reject("volume", format!("there is no volume {wanted}"));
             };
             let name = &volume.name;
+            self.check_not_backing_up(wanted)?;
             if volume_host.status.deleted.contains(&wanted) {
                 return reject("volume", format!("volume {name} is being deleted"));
             }
@@ -137,6 +138,7 @@ impl Transaction<'_> {
         if host != owner.meta.id && !self.is_shared_pool(from.as_ref()) {
             return refuse(format!("it is on {owner}; move it to a shared pool first"));
         }
+        self.check_not_backing_up(id)?;
         if let Some(vm) = self.volume_user(id) {
             return refuse(format!("{vm} has claimed it"));
         }
@@ -202,6 +204,7 @@ impl Transaction<'_> {
         let project = self.target_project();
         self.require_host(id)?.require_capability(Capability::Volumes)?;
         let changed = deleted.or(reserved.map(|(volume, _)| volume));
+        changed.map_or(Ok(()), |volume| self.check_not_backing_up(volume))?;
         if changed.is_some_and(|volume| self.volume_move(volume).is_some()) {
             return Err(conflict!(
                 "the volume is moving to another pool; wait, or cancel that operation"

@@ -64,7 +64,14 @@ pub(crate) fn jobs(lab: &Fixture, on: u128) -> Vec<DesiredBackup> {
 pub(super) fn scheduled(lab: &mut Fixture, repository: u128) -> DesiredBackup {
     lab.now += 1;
     let (vm_name, project, schedule) = (name("db"), name("default"), Some(name("nightly")));
-    let origin = BackupOrigin { vm: vm(1), vm_name, project, schedule, started_at: lab.clock() };
+    let origin = BackupOrigin {
+        vm: vm(1),
+        vm_name,
+        project,
+        schedule,
+        started_at: lab.clock(),
+        is_volume: false,
+    };
     let (manifest, repository) = (object(lab.now.into()), object(repository));
     DesiredBackup { manifest, repository, origin, parent: None, full: false }
 }

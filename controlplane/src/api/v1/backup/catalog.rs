@@ -22,13 +22,14 @@ use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::routes::{Route, RouteGroup, routes};
+use crate::api::v1::storage::volume;
 use crate::api::v1::view;
 use crate::threads::run_blocking;
 
 pub(in crate::api::v1) fn group() -> RouteGroup {
     crud::group::<BackupSpec>()
         .with([crud::get::<BackupSpec>()])
-        .with(routes![list, create, protect, coverage])
+        .with(routes![list, create, create_for_volume, protect, coverage])
         .with(super::restore::all())
         .with(super::files::all())
         .with(routes![delete].map(Route::conditional))
@@ -50,7 +51,9 @@ impl ApiKind for BackupSpec {
             error: status.error.clone(),
             vm: spec.origin.vm,
             vm_name: vm.map_or(&spec.origin.vm_name, |vm| &vm.meta.name).clone(),
-            vm_exists: vm.is_some(),
+            vm_exists: vm.is_some()
+                || spec.origin.volume().is_some_and(|id| state.volume(id).is_some()),
+            is_volume: spec.origin.is_volume,
             repository: state.repository(spec.repository).map(|it| it.meta.name.clone()),
             manifest: spec.manifest,
             schedule: spec.origin.schedule.clone(),
@@ -106,6 +109,25 @@ async fn create(ctx: RequestContext, OptionalJson(body): OptionalJson<CreateBack
         BackupCommand::Start(NewBackup { id, operation, vm, repository, full, protected }).into()
     };
     accepted(&ctx, &ctx.change_target::<VmSpec>(command).await?)
+}
+
+/// Back up a detached volume.
+///
+/// The volume cannot be attached, changed or deleted until the operation ends.
+#[utoipa::path(post, path = "/api/v1/volumes/{volume}/backups",
+    request_body(content = Option<CreateBackup>),
+    responses((status = 202, description = "The operation has started", body = BackupAccepted)))]
+async fn create_for_volume(
+    ctx: RequestContext,
+    OptionalJson(body): OptionalJson<CreateBackup>,
+) -> ApiResult {
+    let CreateBackup { repository, full, protected } = body;
+    let state = ctx.read_latest().await?.state;
+    let vm =
+        VmId::from_uuid(volume::by_id_or_name(&state, ctx.project(), &ctx.target)?.1.id.as_uuid());
+    let (id, operation) = (ObjectId::from_uuid(ctx.new_id()), ctx.new_operation());
+    let new = NewBackup { id, operation, vm, repository, full, protected };
+    accepted(&ctx, &ctx.change(BackupCommand::StartVolume(new)).await?)
 }
 
 /// Delete a backup, and move it to the trash.

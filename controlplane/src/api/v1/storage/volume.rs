@@ -406,7 +406,7 @@ fn by_id<'a>(
 }
 
 /// Finds a volume by id, or by name if no other volume in `project` has that name.
-fn by_id_or_name<'a>(
+pub(in crate::api::v1) fn by_id_or_name<'a>(
     state: &'a State,
     project: &Name,
     text: &str,
