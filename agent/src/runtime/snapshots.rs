@@ -29,6 +29,13 @@ pub(super) fn take(
         vms.check_no_disk_lost(desired)?;
         hypervisor.define(&vms.domain_spec(desired, images)?)?;
         drift_check::record(vms, hypervisor, vm, LiveState::Settled);
+    } else if hypervisor.needs_images() {
+        // A detached disk that the guest has not released would later take its part of the snapshot along.
+        vms.release_detached(desired).map_err(|error| {
+            HypervisorError::Refused(format!(
+                "cannot take a snapshot while a disk is being detached: {error}"
+            ))
+        })?;
     }
     // Save the firmware state first, so that a crash cannot leave a snapshot without it.
     vms.save_snapshot_firmware(vm, name).map_err(failed("save", vms, vm))?;

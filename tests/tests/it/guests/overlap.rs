@@ -187,8 +187,18 @@ impl Case<'_> {
             Verb::Detach => {
                 // This guest ignores requests to unplug, so it has its disk until the next start.
                 self.run("vm start $vm; vm stop $vm --force")?;
-                wait::until("the volume", LIMIT, || self.run("volume show $vm-data").map(Some))?;
-                "vm disk attach $vm data --volume $vm-data".to_owned()
+                let show = || {
+                    self.lab.cli().json::<Value>(&["volume", "show", &format!("{}-data", self.vm)])
+                };
+                let volume = wait::until("the volume", LIMIT, || show().map(Some))?;
+                // A later restore has given the VM another disk with that name.
+                if !self.lab.fleet().vm(&self.vm)?.spec.disks.is_empty() {
+                    self.run("vm disk detach $vm data")?;
+                }
+                format!(
+                    "vm disk attach $vm data --volume {}",
+                    volume["id"].as_str().context("no id")?
+                )
             }
             Verb::Backup | Verb::Clone => {
                 if verb == Verb::Backup {

@@ -131,6 +131,11 @@ impl Transaction<'_> {
         // The agent retries a failed deletion, and terminates the instance once the cloud allows it.
         let is_terminating = target == TargetState::Absent && self.is_on_cloud_host(vm);
         let result = result.filter(|_| !is_terminating || report.state != VmState::Failed);
+        // The VM cannot come back from the trash until the other host of a migration has let it go.
+        let awaits_peer = report.state == VmState::Absent
+            && !self.is_from_0_2
+            && vm.status.migration.as_ref().is_some_and(|it| self.is_connected(it.peer));
+        let result = result.filter(|_| !awaits_peer);
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
         let has_arrived_stopped = phase == Some(Phase::Switchover)
             && vm.has_stopped_while_paused(report.state)
