@@ -20,6 +20,9 @@ struct Options {
     /// Set the number of simulation runs, each with its own random seed
     #[arg(long, default_value_t = 200)]
     seeds: u64,
+    /// Start the runs at this seed instead of a random one
+    #[arg(long)]
+    first_seed: Option<u64>,
     /// Run a single simulation with the given random seed
     #[arg(long)]
     seed: Option<u64>,
@@ -70,7 +73,7 @@ fn main() -> ExitCode {
     let (first, seeds) = match options.seed {
         Some(seed) => (seed, 1),
         // A 32-bit seed is short enough to type.
-        None => (u64::from(rand::random::<u32>()), options.seeds),
+        None => (options.first_seed.unwrap_or(rand::random::<u32>().into()), options.seeds),
     };
     let started = Instant::now();
     let (total, failed) =

@@ -35,7 +35,7 @@ function useRestore(backup: Backup) {
     const accepted = await unwrap(api.POST("/api/v1/backups/{backup}/restore", request));
     for (const warning of accepted.warnings ?? []) toast(warning, "warn");
     waitForOperation(accepted.operation).catch(showError);
-    if (backup.is_volume) await navigate("/volumes");
+    if (backup.is_volume) await navigate(paths.volumes());
     else if (accepted.vm) await navigate(paths.vm(accepted.vm));
   }
   const startField = (

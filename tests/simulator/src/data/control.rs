@@ -8,7 +8,9 @@ use novacron_controlplane_core::command::{
 };
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::schedule;
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::event::{EventKind, EventScope};
+use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::scheduler::proposal;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::schedule::AttemptStatus;
@@ -17,7 +19,7 @@ use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{MemberId, Term};
 
 use super::host::{DataHost, Session};
-use super::ledger::RETENTION;
+use super::ledger::{RETENTION, name_of};
 use super::{DataWorld, repository};
 use crate::bootstrap;
 use crate::case::TestCase;
@@ -83,7 +85,14 @@ impl DataWorld {
         for event in state.events().after(EventScope::Everything, before).into_iter().flatten() {
             self.ledger.summary.failovers += u64::from(event.kind == EventKind::VmFailedOver);
             self.ledger.summary.migrations += u64::from(event.kind == EventKind::VmMigrated);
-            self.ledger.note(event.message.clone());
+            let operation = match event.object {
+                Some(ResourceId::Operation(id)) => state.operation(id),
+                _ => None,
+            };
+            self.ledger.note(match operation.map(|it| it.spec.subject) {
+                Some(OperationSubject::Vm(vm)) => format!("{}: {}", name_of(vm), event.message),
+                _ => event.message.clone(),
+            });
         }
         if is_accepted {
             self.observe_accepted(&envelope.command);
@@ -113,7 +122,8 @@ impl DataWorld {
                 .for_each(|it| it.down.push(ToAgent::Lease { sent: grant.sent }));
         }
         let tick = self.control.state.trash().tick();
-        if self.control.state.recovery_mode().is_none() && now >= leader.trash_aged_at + tick.into()
+        if self.control.state.recovery_mode().is_none()
+            && now >= leader.trash_aged_at + Duration::from(tick)
         {
             leader.trash_aged_at = now;
             self.apply(TrashCommand::Age(tick))?;
