@@ -6,7 +6,7 @@ mod step;
 
 use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
 use novacron_protocol::vm::{OneShotKind, StopMode, TargetState};
-use novacron_protocol::{OperationId, VmId};
+use novacron_protocol::{ObjectId, OperationId, VmId};
 use uuid::Builder;
 
 use crate::apply::lifecycle::Lifecycle;
@@ -223,7 +223,7 @@ impl Transaction<'_> {
             (_, Subject::Vm(vm)) => {
                 let before = previous_target.filter(|_| kind == OperationKind::StartVm);
                 if before.is_none() {
-                    self.keep_unreported_writes(vm);
+                    self.keep_unreported_writes(vm, Some(id));
                 }
                 self.update_vm(vm, |status| status.action = None);
                 self.end_operation(id, cancelled);
@@ -308,17 +308,24 @@ impl Transaction<'_> {
 
     /// Deletes a clone that failed or timed out.
     pub(crate) fn abandon_clone(&mut self, id: VmId) {
-        self.keep_unreported_writes(id);
+        self.keep_unreported_writes(id, None);
         self.retarget(id, TargetState::Absent, StopMode::Force);
     }
 
     /// Makes the deletion of a new VM keep its disks if its host was unreachable at any time since
     /// the VM was created. The guest may have run without the host being able to report it.
-    fn keep_unreported_writes(&mut self, id: VmId) {
+    fn keep_unreported_writes(&mut self, id: VmId, cancelled: Option<OperationId>) {
         let Some(vm) = self.vm(id) else { return };
         let since = self.host_of(vm).map(|host| host.status.connectivity_since);
         if !self.is_reachable(id) || since > Some(vm.meta.created_at) {
             self.update_vm(id, |status| status.keeps_disks = true);
+        } else if let Some(operation) = cancelled
+            && self.uses_trash(false)
+            && !self.is_on_cloud_host(vm)
+        {
+            self.update_vm(id, |status| {
+                status.trash = Some(ObjectId::from_uuid(operation.as_uuid()))
+            });
         }
     }
 
