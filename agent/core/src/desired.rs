@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::LocalOverride;
+use novacron_protocol::vm::{LocalOverride, OneShotAction, OneShotKind};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{Generation, VmId};
 
@@ -72,10 +72,22 @@ impl VmProgress {
     /// Used for a VM that is new on this host, so that old requests do not run again.
     pub fn settled(vm: &DesiredVm) -> Self {
         let actions = vm.action.as_ref().map_or(0, |action| action.number);
+        // A reinstalled host must not confirm a snapshot that it never took. A migration brings only
+        // actions that have ended.
+        let changes_snapshots = |it: &OneShotAction| {
+            matches!(
+                it.kind,
+                OneShotKind::TakeSnapshot(_)
+                    | OneShotKind::Revert(_)
+                    | OneShotKind::DeleteSnapshot(_)
+            )
+        };
+        let is_unknown =
+            vm.migration_role.is_resident() && vm.action.as_ref().is_some_and(changes_snapshots);
         Self {
             restarts: vm.restarts,
             actions_started: actions,
-            actions_finished: actions,
+            actions_finished: actions.saturating_sub(is_unknown.into()),
             defined: Generation(0),
         }
     }

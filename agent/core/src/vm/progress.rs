@@ -34,6 +34,10 @@ impl VmReconciler {
             // Otherwise a journal write would delay the start.
             counts.defined = self.submitted.defined;
         }
+        if !self.action_failure.is_empty() {
+            // The journal has no errors, so a restarted agent would report a finished action as done.
+            counts.actions_finished = self.submitted.actions_finished;
+        }
         let has_changed = counts != self.submitted;
         self.submitted = counts;
         has_changed.then_some(counts)
