@@ -7,6 +7,7 @@ use novacron_protocol::backup::catalog::{
 };
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
+use novacron_protocol::storage::missing::name_disks;
 use novacron_protocol::storage::trash::derived_id;
 use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, UtcTime, VmId, VolumeId};
 
@@ -50,6 +51,9 @@ impl Transaction<'_> {
         let host =
             vm.status.host.ok_or_else(|| conflict!("cannot back up {vm}: it has no host yet"))?;
         self.admit(vm, VmRequest::BackUp)?;
+        if let missing @ [_, ..] = vm.missing_disks() {
+            return Err(conflict!("cannot back up {vm}: it lacks {}", name_disks(missing)));
+        }
         self.start_backup(new, host, (vm.meta.project.clone(), vm.meta.name.clone()), false)
     }
 
@@ -251,6 +255,15 @@ impl Transaction<'_> {
     /// Fails a running backup that has timed out or lost its host. A deletion goes on.
     pub(crate) fn expire_backup(&mut self, id: ObjectId, reason: &str) {
         if self.backup(id).is_some_and(|backup| backup.status.job.is_some()) {
+            self.fail_backup(id, reason);
+        }
+    }
+
+    /// Fails the running backups of a VM that loses its disks. They would otherwise wait, and then
+    /// copy the disks that take their place.
+    pub(crate) fn fail_backups_of(&mut self, vm: VmId, reason: &str) {
+        let running = self.backups_of(vm).filter(|it| it.status.job.is_some() && !self.is_from_0_2);
+        for id in Vec::from_iter(running.map(|backup| backup.meta.id)) {
             self.fail_backup(id, reason);
         }
     }

@@ -113,6 +113,7 @@ impl Transaction<'_> {
     pub(crate) fn evict(&mut self, id: VmId, from: HostId) {
         self.cancel_move(id, "the host of the VM is lost");
         self.cancel_queue(id, "the host of the VM is lost");
+        self.fail_backups_of(id, "the host of the VM is lost");
         self.evict_from_peer(id);
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let usage = vm.usage();

@@ -56,6 +56,9 @@ impl Transaction<'_> {
         }
         let is_current = report.revision == vm.status.revision;
         self.store_report(report);
+        if is_current && !report.missing_disks.is_empty() {
+            self.fail_backups_of(report.id, &report.reason);
+        }
         self.release_memory(report.id);
         if is_current && !self.observe_restore(report) {
             self.finish_reported_work(report);

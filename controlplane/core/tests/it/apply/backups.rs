@@ -22,8 +22,10 @@ use novacron_protocol::backup::repository::{
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::{HaPolicy, VmSpec, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ObjectId, Timestamp};
 
 use crate::fixture::{Fixture, code, host, id, name, new_vm, operation, vm};
@@ -159,7 +161,7 @@ fn backup_that_finishes_after_a_cancellation_or_timeout_is_listed() {
 }
 
 #[test]
-fn backup_follows_its_vm_to_another_host() {
+fn backup_fails_if_its_vm_fails_over_to_other_disks() {
     let mut lab = cluster();
     lab.edit(1, VmSpec { ha: HaPolicy::Recreate, ..*new_vm(1, "db").spec }, 50).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
@@ -170,6 +172,24 @@ fn backup_follows_its_vm_to_another_host() {
     let generation = lab.state.host(host(1)).unwrap().status.generation;
     let moves = vec![(vm(1), Some(host(2)))];
     lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    report(&mut lab, 1, &request, false).unwrap();
+    assert_eq!([jobs(&lab, 1), jobs(&lab, 2)], [[], []]);
+    assert_eq!(lab.state.backup(object(1)).unwrap().state(), BackupState::Failed);
+}
+
+#[test]
+fn backup_follows_its_vm_to_another_host() {
+    let mut lab = cluster();
+    start(&mut lab, 2).unwrap();
+    let request = jobs(&lab, 1).remove(0);
+    lab.apply(super::host_choice::migrate()).unwrap();
+    let generation = lab.state.vm(vm(1)).unwrap().status.revision;
+    let migration_outcome = Some(MigrationOutcome::Completed { attempt: 1 });
+    let vms = vec![ObservedVm {
+        migration_outcome,
+        ..ObservedVm::new(vm(1), generation, VmState::Running)
+    }];
+    lab.apply(HostCommand::Observe { host: host(1), generation, vms }).unwrap();
     for _ in 0..2 {
         report(&mut lab, 1, &request, false).unwrap();
         assert_eq!([jobs(&lab, 1), jobs(&lab, 2)], [vec![], vec![request.clone()]]);
