@@ -5,6 +5,7 @@
 //! A backup takes a point-in-time view of the Raft log and cluster state without copying them, and
 //! streams the archive. It therefore needs little memory and does not block writes.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
@@ -64,20 +65,28 @@ struct ArchiveStream {
 }
 
 impl BackupSource {
-    /// Starts a backup and returns its chunks. An empty chunk marks successful completion.
+    /// Starts a backup and returns its chunks. An empty chunk marks successful completion. The
+    /// `needed` images are never left out, as far as this member has them.
     ///
     /// # Errors
     /// [`CreateBackupError`] if the member is overloaded, lacks an image, or cannot read its data.
     pub async fn begin(
         &self,
         images: ImageInclusion,
+        needed: impl FnOnce(&State) -> BTreeSet<ImageId>,
     ) -> Result<mpsc::Receiver<io::Result<Bytes>>, CreateBackupError> {
         let LogCopy { snapshot, entries, state } =
             self.cluster.copy_log().await.ok_or(CreateBackupError::Busy)??;
         let root_keys = self.keyring.export_roots(&state).await?;
         let blobs = match images {
             ImageInclusion::Included => self.blobs_of(&state).await?,
-            ImageInclusion::LeftOut => Vec::new(),
+            ImageInclusion::LeftOut => {
+                let (this, mut needed) = (self.cluster.status().member, needed(&state));
+                needed.retain(|id| {
+                    state.image(*id).is_some_and(|it| it.status.holders.contains(&this))
+                });
+                self.blobs.touch_all(self.blobs.blobs_of(needed).await?).await?
+            }
         };
         let at = UtcTime(self.clock.timestamp());
         let (first_index, sizes) = (snapshot.meta.index, blobs.clone());

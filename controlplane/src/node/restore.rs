@@ -10,9 +10,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use novacron_archive::{
-    Archive, ArchiveEntry, BackupError, BackupKey, BackupManifest, ImageInclusion,
-};
+use novacron_archive::{Archive, ArchiveEntry, BackupError, BackupKey, BackupManifest};
 use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::{Rejection, State};
 use novacron_daemon::Clock;
@@ -113,10 +111,7 @@ pub fn restore(
     let member = state.first_member_after(at);
     let new = bootstrap::FirstMember::new(config, authority, member, ADMIN)?;
 
-    let images = match about.images {
-        ImageInclusion::Included => complete_images(&state, &blobs, runtime),
-        ImageInclusion::LeftOut => BTreeSet::new(),
-    };
+    let images = complete_images(&state, &blobs, runtime);
     let missing_images = state.images().filter(|image| !images.contains(&image.meta.id));
     let missing_images = missing_images.map(|image| image.meta.name.to_string()).collect();
     let params = RestoreParams { at, member: new.member.clone(), admin: new.admin.clone(), images };

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::backup::catalog::{BackupState, CoverageStatus, DesiredBackup};
-use novacron_protocol::{HostId, Millis, ObjectId, Timestamp, VmId};
+use novacron_protocol::storage::image::FileRole;
+use novacron_protocol::{HostId, ImageId, Millis, ObjectId, Timestamp, VmId};
 use uuid::Uuid;
 
 use super::State;
@@ -46,6 +47,14 @@ impl State {
         let current = newest.values().copied().filter(|backup| !is_superseded(backup));
         let latest = current.max_by_key(|backup| (backup.credible_time(), backup.time()))?;
         self.backup(latest.spec.manifest).filter(is_complete).or(Some(latest))
+    }
+
+    /// The images with a kernel for direct boot. The backups of their VMs cannot be restored without them.
+    pub fn kernel_images(&self) -> BTreeSet<ImageId> {
+        self.images()
+            .filter(|it| it.spec.boot.file(FileRole::Kernel).is_some())
+            .map(|it| it.meta.id)
+            .collect()
     }
 
     /// The backups that `host` has been asked to make.

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use novacron_archive::{BackupKey, BackupWriter, ImageInclusion};
+use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{ClusterCommand, TaskSummary};
 use novacron_protocol::backup::maintenance::{CONTROL_PLANE, MaintenanceStep};
 use novacron_protocol::{ByteCount, Digest};
@@ -50,7 +51,10 @@ impl RepositoryWorker<'_> {
         let created_ms = context.source.clock.timestamp().0;
         let id = format!("{CONTROL_PLANE}-{cluster:08x}-{created_ms}");
         let images = if images { ImageInclusion::Included } else { ImageInclusion::LeftOut };
-        let (chunks, dir) = (context.source.begin(images).await?, context.scratch_dir.clone());
+        let (chunks, dir) = (
+            context.source.begin(images, State::kernel_images).await?,
+            context.scratch_dir.clone(),
+        );
         run_blocking(move || {
             let file =
                 FileSource::new(encrypt(chunks, &BackupKey::from_file_content(&key)?, &dir)?)?;

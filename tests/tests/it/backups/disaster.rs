@@ -28,6 +28,9 @@ fn repositories_and_the_recovery_key_bring_back_the_cluster_and_its_vms() -> Res
             .map(|name| lab.dir().join(name).display().to_string());
         fleet.import_disk("sector", &lab.guest)?;
         cli.run_line("vm create db --image sector --memory 64MiB --stopped")?;
+        fleet.import_with_disk("tiny", &lab.guest, "")?;
+        cli.run_line("vm create direct --image tiny --memory 128MiB --stopped")?;
+        let direct: BackupView = cli.json(&["backup", "create", "direct"])?;
         let asks_for_key = || {
             anyhow::Ok(String::from_utf8(cli.output(&["doctor"])?.stdout)?.contains("recovery-key"))
         };
@@ -66,6 +69,7 @@ fn repositories_and_the_recovery_key_bring_back_the_cluster_and_its_vms() -> Res
         cli.run_line(&format!("repository create later {later} --key-file {key}"))?;
         wait::until("the lease to end", LIMIT, || cli.run_line("host delete h1 --lost").map(Some))?;
         cli.run_line("vm delete db")?;
+        cli.run_line("vm delete direct")?;
         host.join(&agent::host_token(&cli)?)?;
         host.agent.start()?;
         cli.run_line(&format!(
@@ -73,6 +77,10 @@ fn repositories_and_the_recovery_key_bring_back_the_cluster_and_its_vms() -> Res
             backup.meta.name
         ))?;
         fleet.wait_state("db", VmStatus::Running, LIMIT)?;
+        cli.run_line(&format!(
+            "backup restore {} --as direct --keep-identity --start",
+            direct.meta.name
+        ))?;
         let restored = host.vm_dir(&id).join("data-root.qcow2");
         process::output(Command::new("qemu-img").args(["compare", "-U", &copy]).arg(restored))
             .map(drop)

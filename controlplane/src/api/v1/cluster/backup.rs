@@ -28,7 +28,7 @@ pub(crate) async fn backup(mut ctx: RequestContext) -> Result<Response, ApiError
         false => ImageInclusion::Included,
     };
     ctx.change(ClusterCommand::RecordBackup).await?;
-    let mut chunks = ctx.api.backups.begin(images).await?;
+    let mut chunks = ctx.api.backups.begin(images, |_| [].into()).await?;
     let archive = stream::poll_fn(move |context| chunks.poll_recv(context));
     let media_type = [(header::CONTENT_TYPE, "application/x-tar")];
     let (cluster, caller) = (ctx.api.cluster.clone(), ctx.caller.clone());
