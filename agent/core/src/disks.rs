@@ -27,7 +27,8 @@ pub fn is_lost(vm: &DesiredVm, is_root: bool, is_recorded: bool) -> bool {
     if is_injected(InjectedBug::RecreateMissingDisk) {
         return false;
     }
-    let existed = (is_root && vm.disks_created) || is_recorded;
+    let existed =
+        (is_root && (vm.disks_created || vm.origin == DiskOrigin::Replica)) || is_recorded;
     existed && !is_incoming(vm) && vm.origin != DiskOrigin::Recreated
 }
 

@@ -638,8 +638,8 @@ impl ReplicaStore {
             if targets.iter().any(|(file, path)| file.role.is_disk() && path.exists()) {
                 return Ok(());
             }
-            let text = "the VM's replica is no longer on this host";
-            return Err(StorageError::Refused(text.to_owned()));
+            // The replica is gone, so the VM reports all its disks as missing.
+            return self.files.expect_data_disks(vm);
         };
         // A disk that the replica lacks is missing, and must not be created empty.
         self.files.expect_data_disks(vm)?;

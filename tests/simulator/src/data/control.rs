@@ -91,7 +91,8 @@ impl DataWorld {
             };
             self.ledger.note(match operation.map(|it| it.spec.subject) {
                 Some(OperationSubject::Vm(vm)) => format!("{}: {}", name_of(vm), event.message),
-                _ => event.message.clone(),
+                Some(_) => continue,
+                None => event.message.clone(),
             });
         }
         if is_accepted {

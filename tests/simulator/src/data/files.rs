@@ -158,8 +158,7 @@ impl HostFiles {
 
     fn promote(&mut self, vm: VmId, ledger: &mut Ledger) -> Result<(), &'static str> {
         match (self.replicas.get(&vm).copied(), self.content(vm)) {
-            (None, Some(_)) => {}
-            (None, None) => return Err("the replica is no longer on this host"),
+            (None, _) => {}
             (Some(_), Some(_)) => return Err("cannot promote the replica: a file already exists"),
             (Some(replica), None) => {
                 self.replicas.remove(&vm);

@@ -14,7 +14,6 @@ use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostSpec};
 use crate::resources::member::{Member, MemberRole, MemberSpec};
 use crate::resources::token::TokenSpec;
-use crate::resources::vm::{StoredVmStatus, Vm};
 use crate::state::State;
 use crate::store::Manifest;
 
@@ -177,15 +176,7 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| status.key = Some(join.key));
-        // A reinstalled host must learn that its VMs are not new, or it would give them empty disks.
-        let vms = self.vms_on(id).filter(|_| !self.is_from_0_2);
-        for vm in Vec::from_iter(vms.map(|vm| vm.meta.id)) {
-            self.update_vm(vm, StoredVmStatus::record_created_disks);
-            self.update_vm(vm, StoredVmStatus::withdraw_recreation);
-            for host in self.vm(vm).map(Vm::hosts).into_iter().flatten() {
-                self.touch_host(host);
-            }
-        }
+        self.suspect_reinstall(id);
         // The entry stays until the host is removed, because expired certificates can re-enrol.
         self.rejoined.insert(id, clock);
         self.pki.absent.remove(&id);

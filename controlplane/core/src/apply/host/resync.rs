@@ -84,6 +84,10 @@ impl Transaction<'_> {
             {
                 self.release_stale_copy(host, vm.clone());
             }
+            // This flag changes without a new revision.
+            if vm.disks_created && self.vm(vm.id).is_some_and(|it| it.status.host == Some(host)) {
+                self.update_vm(vm.id, |status| status.disks_created = true);
+            }
         }
         Ok(Outcome::Host(host))
     }
@@ -175,6 +179,9 @@ impl Transaction<'_> {
             }
             self.finish_migration(*id);
             self.purge_vm(*id);
+        }
+        if generation == Generation(0) {
+            self.suspect_reinstall(host_id);
         }
         self.update_host(host_id, |status| status.needs_resync = false);
         self.refresh_host_pools(host_id);

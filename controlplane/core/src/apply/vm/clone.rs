@@ -95,6 +95,7 @@ impl Transaction<'_> {
                 {
                     status.target = TargetState::Stopped;
                 }
+                status.disks_created |= was_replica && is_withdrawn;
                 status.origin = DiskOrigin::Image;
             });
             self.touch(id);

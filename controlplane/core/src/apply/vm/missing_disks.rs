@@ -3,6 +3,7 @@
 //! No choice destroys a copy that it passes over: a replica is set aside before the new disks could
 //! overwrite it, and the latest backup is protected from retention.
 
+use novacron_protocol::backup::restore::RestorePurpose;
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::storage::missing::{DiskRecoveryOption, DiskSource};
 use novacron_protocol::vm::{DiskOrigin, TargetState};
@@ -37,6 +38,28 @@ impl Transaction<'_> {
         }
         self.emit(EventKind::HostReplaced, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
+    }
+
+    /// Prepares for a host that may have lost its files, and with them reports that it never sent.
+    pub(crate) fn suspect_reinstall(&mut self, host: HostId) {
+        for vm in Vec::from_iter(self.vms_on(host).filter(|_| !self.is_from_0_2).cloned()) {
+            for involved in vm.hosts() {
+                self.touch_host(involved);
+            }
+            if vm.status.host != Some(host) {
+                continue;
+            }
+            // The host must learn that its VMs are not new, or it would give them empty disks.
+            self.update_vm(vm.meta.id, |status| {
+                (status.disks_created, status.replicas.source_failed) =
+                    (true, status.replicas.current().is_some());
+                status.withdraw_recreation();
+            });
+            // The restore may find no disks to move to the trash.
+            if vm.status.restore.as_ref().is_some_and(|it| it.purpose == RestorePurpose::InPlace) {
+                self.set_replica_aside(vm.meta.id);
+            }
+        }
     }
 
     pub(crate) fn recover_vm(
