@@ -7,8 +7,10 @@ Debian's kernel loads `kvm_amd`. That tests function, but neither speed nor Inte
 import os
 import re
 import subprocess
+import threading
 import time
 from pathlib import Path
+from socket import AF_INET, SOCK_DGRAM, socket as Socket
 
 import pytest
 
@@ -18,6 +20,7 @@ PACKAGES = Path(os.environ.get("PACKAGES", ROOT / "target/debian"))
 #: The address of this machine on the hosts' LAN.
 OUTSIDE = "192.0.2.254"
 TIMEOUT_S = 900
+DISCARD_PORT = 9
 #: A host boots in two thirds of the time without AVX and SMAP, which are slow to emulate.
 EMULATION = "-accel tcg,thread=single -cpu EPYC,+svm,+npt,-avx,-avx2,-fma,-f16c,-smap"
 #: Kernel options that only speed up emulation.
@@ -116,6 +119,14 @@ class Machine:
                 "-chardev", f"file,id=console,append=on,path={self.file('console')}",
             ], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=os.environ | {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"})
         Machine.powered.add(self)
+        threading.Thread(target=self._keep_awake, args=[self.qemu], daemon=True).start()
+
+    def _keep_awake(self, qemu):
+        """Sends the host a datagram every second. An emulated host can stand still until its next interrupt."""
+        with Socket(AF_INET, SOCK_DGRAM) as sender:
+            while qemu.poll() is None:
+                sender.sendto(b"", (self.address, DISCARD_PORT))
+                time.sleep(1)
 
     def cut_power(self):
         """Stops the host at once. It loses its page cache and every write that its drive has not flushed."""
