@@ -203,7 +203,12 @@ fn transfer_is_cancelled_when_source_host_is_lost() {
 fn replica_is_promoted_once() {
     let fixture = StoreFixture::new();
     let store = fixture.store();
-    assert!(fixture.promote(&store).is_err(), "the VM must not start with empty disks");
+    fixture.promote(&store).unwrap();
+    assert_eq!(
+        fixture.files().missing_disks(&fixture.vm).unwrap().len(),
+        2,
+        "the VM must not start with empty disks"
+    );
     for name in ["a", "b"] {
         fixture.send(&store, name, "copied").unwrap();
     }

@@ -6,8 +6,8 @@ use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
 
-use super::support::back_up;
-use crate::guests::safety::qemu_io;
+use super::support::{back_up, backups_of};
+use crate::guests::safety::{ensure_rejected, qemu_io};
 use crate::storage::trash::{file, is_written, run};
 
 #[test]
@@ -23,6 +23,7 @@ fn backups_follow_the_choice_of_disks_and_destination() -> Result<()> {
         deleted_disk_is_restored(lab, &first)?;
         another_project_gets_a_copy(lab, &first)?;
         skipped_disk_is_left_alone(lab)?;
+        volume_comes_back_from_its_backup(lab)?;
         prune_does_what_its_preview_said(lab, &first)
     })
 }
@@ -44,6 +45,23 @@ fn another_project_gets_a_copy(lab: &Lab, backup: &str) -> Result<()> {
     run(lab, &format!("{restore} --from-project default"))?;
     let copy: VmView = lab.cli().json(&["--project", "staging", "vm", "show", "db"])?;
     qemu_io("read", &lab.hosts[0].vm_dir(&copy.meta.id.to_string()).join("data-data.qcow2"))
+}
+
+fn volume_comes_back_from_its_backup(lab: &Lab) -> Result<()> {
+    run(lab, "vm disk detach copy data")?;
+    lab.network.cut(1)?;
+    let operation = lab.cli().run_line("backup create --volume copy-data --detach")?;
+    for change in ["volume delete copy-data", "vm disk attach copy data --volume copy-data"] {
+        ensure_rejected(run(lab, change), "is still running")?;
+    }
+    lab.network.heal(1)?;
+    run(lab, &format!("operation wait {operation}; volume delete copy-data --purge"))?;
+    let restore =
+        format!("backup restore {} --as again", backups_of(lab, "copy-data")?[0].meta.name);
+    ensure_rejected(run(lab, &format!("{restore} --start")), "cannot start")?;
+    run(lab, &format!("{restore}; vm disk attach copy data --volume again"))?;
+    ensure!(is_written(lab, "copy", "data-data.qcow2")? && lab.fleet().vm("again").is_err());
+    Ok(())
 }
 
 fn skipped_disk_is_left_alone(lab: &Lab) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Tests OS profiles, CD drives, I/O limits and device addresses on real QEMU, without a guest OS.
+//! Tests OS profiles, CD drives, I/O limits and device addresses on real QEMU.
 
 use std::fs;
 use std::time::Duration;
@@ -65,6 +65,42 @@ fn devices_keep_their_addresses_and_odd_sizes_start() -> Result<()> {
         wait::for_true("the detached disk to be deleted", BOOT_TIMEOUT, || {
             Ok(fleet.cli.run(&["volume", "delete", "box-a"]).is_ok())
         })
+    })
+}
+
+#[test]
+fn eight_hot_plugged_disks_keep_their_names_after_a_restart() -> Result<()> {
+    const LISTING: &str = "#!/bin/sh
+        cd /sys/block; while sleep 1; do echo BOOT $(cat /proc/sys/kernel/random/boot_id) $(grep . vd*/serial) END; done &";
+    TWO_HOSTS.run(|lab| {
+        lab.fleet().import_with_disk("lister", &lab.guest, "")?;
+        lab.create_vm(&format!(
+            "name = 'box'\nimage = 'lister'\nmemory = '128MiB'\ncloud_init.user_data = {LISTING:?}"
+        ))?;
+        // Returns the boot id and the disks, once a boot other than `old` has a disk with `serial`.
+        let listing = |old: &str, serial: &str| {
+            wait::until(&format!("the guest to list {serial}"), BOOT_TIMEOUT, || {
+                let console = lab.fleet().console("box")?;
+                let last = console.lines().rev().find_map(|it| {
+                    it.trim().strip_prefix("BOOT ")?.strip_suffix("END")?.split_once(' ')
+                });
+                Ok(last
+                    .filter(|(boot, disks)| *boot != old && disks.contains(serial))
+                    .map(|(boot, disks)| (boot.to_owned(), disks.to_owned())))
+            })
+        };
+        let mut live = listing("", "")?;
+        for number in 1..=8 {
+            run(lab, &format!("vm disk attach box d{number} --size 1MiB"))?;
+            assert!(
+                !lab.fleet().vm("box")?.needs_restart,
+                "disk {number} waits for the next start"
+            );
+            live = listing("", &format!(":d{number}"))?;
+        }
+        run(lab, "vm restart box --force")?;
+        assert_eq!(listing(&live.0, ":d8")?.1, live.1);
+        Ok(())
     })
 }
 
