@@ -112,6 +112,12 @@ impl Transaction<'_> {
             self.cancel_queue(id, "the cluster was restored");
             self.update_vm(id, |status| status.attempts = status.attempts.max(restore.attempts()));
         }
+        // Their hosts may have reported them to the old cluster. A scan finds those that are complete.
+        for id in
+            self.resources.backups.ids_where(|it| it.status.job.is_some() && !self.is_from_0_2)
+        {
+            self.expire_backup(id, "the cluster was restored");
+        }
         let (lowest, now) = (Generation(self.applied.0), self.clock);
         for id in self.resources.hosts.ids() {
             self.update_host(id, |status| {

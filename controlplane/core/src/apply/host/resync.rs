@@ -69,21 +69,7 @@ impl Transaction<'_> {
         self.check_needs_resync(host)?;
         held.iter().try_for_each(|(vm, _)| self.check_user_data(&vm.spec))?;
         for (vm, state) in held {
-            let known = self.vm(vm.id).filter(|_| !self.is_from_0_2).cloned();
-            let is_outdated = known.as_ref().is_some_and(|known| vm.epoch < known.status.epoch);
-            if self.is_newer_on_host(host, vm, *state) {
-                self.import_vm(host, vm);
-                // The host that the VM failed over from has reported first.
-                if let Some(known) = known.filter(|known| known.status.epoch < vm.epoch)
-                    && let Some(former) = self.host_of(&known).filter(|it| !it.status.needs_resync)
-                {
-                    self.release_stale_copy(former.meta.id, known.desired());
-                }
-            } else if (*state == VmState::Stopped || is_outdated)
-                && vm.migration_role == MigrationRole::Resident
-            {
-                self.release_stale_copy(host, vm.clone());
-            }
+            self.resync_vm(host, vm, *state);
             // This flag changes without a new revision.
             if vm.disks_created && self.vm(vm.id).is_some_and(|it| it.status.host == Some(host)) {
                 self.update_vm(vm.id, |status| status.disks_created = true);
@@ -92,10 +78,63 @@ impl Transaction<'_> {
         Ok(Outcome::Host(host))
     }
 
+    /// Imports one record, or sets its disks aside. A copy that is neither would be forgotten.
+    fn resync_vm(&mut self, host: HostId, held: &DesiredVm, state: VmState) {
+        let known = self.vm(held.id).filter(|_| !self.is_from_0_2).cloned();
+        // Hosts act on nothing in recovery mode, so a later report can still take a copy back.
+        let is_revocable = self.recovery_mode.is_some();
+        if self.is_newer_on_host(host, held, state) {
+            self.import_vm(host, held);
+            let Some(known) = known else { return };
+            if held.origin != DiskOrigin::Replica {
+                self.release_leftovers(held.id);
+            }
+            // The hosts that the VM has left may have reported first.
+            for former in known.hosts().filter(|_| is_revocable || known.status.epoch < held.epoch)
+            {
+                if self.check_needs_resync(former).is_err() {
+                    self.release_stale_copy(former, known.desired());
+                }
+            }
+            return;
+        }
+        let has_left = |it: &Vm| it.status.host == Some(host) && it.status.revision < held.revision;
+        if is_revocable && known.as_ref().is_some_and(has_left) {
+            // The VM was migrating back, so its disks here are incomplete.
+            self.forget_departed(host, held.id);
+        }
+        let is_outdated = known.is_some_and(|known| held.epoch < known.status.epoch);
+        let is_idle = state == VmState::Stopped && held.migration_role == MigrationRole::Resident;
+        let is_unused = !matches!(state, VmState::Running | VmState::Paused | VmState::Absent);
+        if is_outdated || is_idle || (is_revocable && is_unused) {
+            self.release_stale_copy(host, held.clone());
+        }
+    }
+
+    /// Removes the record of a VM that has left `host` since the backup.
+    fn forget_departed(&mut self, host: HostId, id: VmId) {
+        let Some(vm) = self.vm(id).cloned() else { return };
+        let host = self.host_name(Some(host));
+        self.record_difference(&format!("{vm} is no longer on host {host}"));
+        // The VM may have moved to a host that is now lost.
+        for replica in vm.status.replicas.iter() {
+            self.retain_replica(replica.host, id);
+        }
+        self.finish_migration(id);
+        self.purge_vm(id);
+        if let Some(peer) = vm.status.migration.as_ref().map(|it| it.peer)
+            && self.check_needs_resync(peer).is_err()
+        {
+            self.release_stale_copy(peer, vm.desired());
+        }
+    }
+
     /// Tells `host` to move its copy of a VM to the trash, if the VM belongs to another
     /// host. A copy that `host` was already removing keeps its retention setting.
     fn release_stale_copy(&mut self, host: HostId, mut held: DesiredVm) {
-        let is_elsewhere = self.vm(held.id).is_some_and(|vm| vm.hosts().all(|it| it != host));
+        let is_elsewhere = self
+            .vm(held.id)
+            .map_or(self.recovery_mode.is_some(), |vm| vm.hosts().all(|it| it != host));
         if !is_elsewhere || self.host(host).is_some_and(|host| host.has_leftover(held.id)) {
             return;
         }
@@ -107,6 +146,7 @@ impl Transaction<'_> {
             ));
         }
         self.touch_host(host);
+        (held.migration_role, held.cluster_move) = (MigrationRole::Resident, None);
         self.add_leftover(host, held, TargetState::Absent);
     }
 
@@ -126,8 +166,10 @@ impl Transaction<'_> {
             {
                 continue;
             }
-            let is_copied =
-                |vm: &&Vm| vm.spec.replicate.is_some() && vm.status.host != Some(host_id);
+            let is_copied = |vm: &&Vm| {
+                let goes_back = vm.status.replicas.source_failed && vm.status.restore.is_some();
+                vm.spec.replicate.is_some() && vm.status.host != Some(host_id) && !goes_back
+            };
             let disk = vm.filter(is_copied).map(Vm::disk_usage);
             let Some((disk, address)) = disk.zip(address) else {
                 // The restored state cannot use this replica, but it may be the only copy.
@@ -166,19 +208,7 @@ impl Transaction<'_> {
         };
         let gone: Vec<VmId> = self.vms_on(host_id).filter(is_gone).map(|vm| vm.meta.id).collect();
         for id in &gone {
-            let difference = format!(
-                "{} is no longer on host {}",
-                self.resources.vms.require(*id)?,
-                self.host_name(Some(host_id))
-            );
-            self.record_difference(&difference);
-            // The VM may have moved to a host that is now lost.
-            let replicas = self.vm(*id).map(|vm| vm.status.replicas.clone()).unwrap_or_default();
-            for replica in replicas.iter() {
-                self.retain_replica(replica.host, *id);
-            }
-            self.finish_migration(*id);
-            self.purge_vm(*id);
+            self.forget_departed(host_id, *id);
         }
         if generation == Generation(0) {
             self.suspect_reinstall(host_id);
@@ -232,7 +262,10 @@ impl Transaction<'_> {
             return self.resources.vms.len() < VMS_MAX
                 && !(held.target == TargetState::Absent && state == VmState::Absent);
         };
-        let is_there = !matches!(state, VmState::Absent | VmState::Preparing);
+        // A VM is also preparing at each start, and while a copy becomes its disks.
+        let has_data =
+            !self.is_from_0_2 && (held.disks_created || held.origin != DiskOrigin::Image);
+        let is_there = state != VmState::Absent && (state != VmState::Preparing || has_data);
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
             // The VM belongs to another host, and `host` is only deleting its outdated copy.

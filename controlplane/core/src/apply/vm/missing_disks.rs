@@ -52,7 +52,7 @@ impl Transaction<'_> {
             // The host must learn that its VMs are not new, or it would give them empty disks.
             self.update_vm(vm.meta.id, |status| {
                 (status.disks_created, status.replicas.source_failed) =
-                    (true, status.replicas.current().is_some());
+                    (true, vm.spec.replicate.is_some());
                 status.withdraw_recreation();
             });
             // The restore may find no disks to move to the trash.
