@@ -67,7 +67,8 @@ impl ReplicaPlacer {
             if waiting.contains(&vm.meta.id) {
                 return None;
             }
-            let host = scheduler::choose_replica(plan, &vm)?;
+            let host = scheduler::choose_replica(plan, &vm)
+                .filter(|host| !plan.is_retaining_replica(*host, vm.meta.id))?;
             waiting.extend(colocation::colocated(plan, &vm).iter().map(|it| it.meta.id));
             plan.assume_replica(&vm, host);
             Some(VmCommand::PlaceReplica { vm: vm.meta.id, host }.into())

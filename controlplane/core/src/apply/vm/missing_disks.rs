@@ -150,10 +150,12 @@ impl Transaction<'_> {
 
     /// Keeps the data of the VM's replica, and lets replication begin anew.
     pub(crate) fn set_replica_aside(&mut self, id: VmId) {
-        if let Some(host) = self.vm(id).and_then(|vm| Some(vm.status.replicas.complete()?.host)) {
-            self.retain_replica(host, id);
-            self.change_replicas(id, ReplicaSet::remove_all);
+        // A replica can be complete before its host has reported that.
+        let replicas = self.vm(id).map(|vm| vm.status.replicas.clone()).unwrap_or_default();
+        for replica in replicas.iter() {
+            self.retain_replica(replica.host, id);
         }
+        self.change_replicas(id, ReplicaSet::remove_all);
     }
 }
 

@@ -30,6 +30,10 @@ impl Transaction<'_> {
         }
         let host = self.require_host(host_id)?;
         check_feasible(vm, host, &constraints::reasons_against_replica(self, vm, host))?;
+        // Until the host learns of that order, it would let the new disks overwrite the replica.
+        if self.is_retaining_replica(host_id, id) && !self.is_from_0_2 {
+            return Err(conflict!("{host} is still setting an earlier replica of {vm} aside"));
+        }
         let address = host.address();
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let is_new = vm.status.replicas.on(host_id).is_none();
