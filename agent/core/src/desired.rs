@@ -83,7 +83,7 @@ impl VmProgress {
             )
         };
         let is_unknown =
-            vm.migration_role.is_resident() && vm.action.as_ref().is_some_and(changes_snapshots);
+            !crate::disks::is_incoming(vm) && vm.action.as_ref().is_some_and(changes_snapshots);
         Self {
             restarts: vm.restarts,
             actions_started: actions,

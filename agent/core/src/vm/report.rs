@@ -1,5 +1,7 @@
 //! The status of a VM that the agent reports to the control plane.
 
+use novacron_protocol::Name;
+use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::desired::ObservedVm;
 
@@ -12,13 +14,19 @@ const HELD: &str = "paused by the hypervisor, for example because a disk is full
 
 impl VmReconciler {
     pub fn observed(&self) -> ObservedVm {
+        let has_vanished = self.goal() == VmGoal::Resume && self.state == VmPhase::Absent;
+        let mut missing_disks =
+            Vec::from_iter(self.retry.iter().flat_map(|it| it.missing_disks.clone()));
+        if has_vanished && missing_disks.is_empty() {
+            missing_disks.extend(ROOT_DISK.parse::<Name>());
+        }
         let (state, reason) = match &self.retry {
             Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
             _ if self.reported_state == VmState::Paused && self.is_starting_up => {
                 (VmState::Preparing, "the hypervisor is starting the guest")
             }
             Some(retry) => (self.reported_state, &*retry.reason),
-            _ if self.goal() == VmGoal::Resume && self.state == VmPhase::Absent => {
+            _ if has_vanished => {
                 (VmState::Failed, "the migrated domain no longer exists on the destination host")
             }
             _ if self.forced_off && self.state == VmPhase::Off && !self.is_held_off() => {
@@ -45,7 +53,7 @@ impl VmReconciler {
             addresses: self.addresses.known().to_vec(),
             restore: None,
             disk_move: self.move_outcome().cloned().map(Box::new),
-            missing_disks: self.retry.iter().flat_map(|it| it.missing_disks.clone()).collect(),
+            missing_disks,
         }
     }
 }

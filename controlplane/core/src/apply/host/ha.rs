@@ -3,7 +3,8 @@
 
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::HaPolicy;
-use novacron_protocol::vm::{TargetState, lease};
+use novacron_protocol::vm::{DiskRetention, TargetState, lease};
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, HostId, Millis, Name, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -83,7 +84,9 @@ impl Transaction<'_> {
             }
             let migration = self.vm(vm_id).and_then(|vm| vm.status.migration.as_ref());
             match migration.map(|it| it.phase) {
-                Some(Phase::Switchover) => self.return_to_source(vm_id, &name),
+                Some(Phase::Switchover) => {
+                    self.return_to_source(vm_id, &format!("host {name} is lost"))
+                }
                 _ => self.lose_disks(vm_id, (id, &name)),
             }
         }
@@ -91,9 +94,25 @@ impl Transaction<'_> {
         Ok(Outcome::Host(id))
     }
 
+    /// Takes back a migration whose destination has lost the VM, as by a reinstallation, before the
+    /// source has removed its copy.
+    pub(crate) fn undo_switchover(&mut self, id: VmId) -> Option<()> {
+        let vm = self.vm(id).filter(|vm| {
+            vm.status.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover)
+        })?;
+        let (host, leftover) =
+            (vm.status.host?, DesiredVm { retention: DiskRetention::All, ..vm.desired() });
+        let cause = format!("host {} has lost it", self.host_name(Some(host)));
+        self.cancel_queue(id, &cause);
+        self.set_replica_aside(id);
+        self.return_to_source(id, &cause);
+        self.add_leftover(host, leftover, TargetState::Absent);
+        Some(())
+    }
+
     /// Reassigns a VM to its migration source after the destination was lost during switchover. The
     /// source still has the disks.
-    fn return_to_source(&mut self, id: VmId, lost: &Name) {
+    fn return_to_source(&mut self, id: VmId, cause: &str) {
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let (Some(own), Some(migration)) = (&mut vm.status.host, &mut vm.status.migration) else {
             return;
@@ -120,8 +139,7 @@ impl Transaction<'_> {
         self.update_vm(id, |status| status.lease_generation = status.revision);
         let source = self.host_name(Some(source));
         let reason = format!(
-            "VM {name} returned to host {source} with its disks as of the migration: host \
-             {lost} is lost"
+            "VM {name} returned to host {source} with its disks as of the migration: {cause}"
         );
         self.emit(EventKind::VmChanged, ResourceId::Vm(id), reason.clone());
         if self.vm(id).is_some_and(|vm| vm.status.target != TargetState::Absent) {

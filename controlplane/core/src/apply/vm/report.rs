@@ -58,6 +58,9 @@ impl Transaction<'_> {
         self.store_report(report);
         if is_current && !report.missing_disks.is_empty() {
             self.fail_backups_of(report.id, &report.reason);
+            if self.undo_switchover(report.id).is_some() {
+                return;
+            }
         }
         self.release_memory(report.id);
         if is_current && !self.observe_restore(report) {
