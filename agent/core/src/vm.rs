@@ -487,7 +487,9 @@ impl VmReconciler {
             && self.shutdown.as_mut().is_some_and(ShutdownTimer::poll_repeat);
         let (next, step) = match VmPhase::On.towards(self.goal()) {
             request @ (_, Some(VmStep::Shutdown)) if repeats_shutdown => request,
-            _ if self.must_take_from_trash() => VmPhase::Absent.towards(self.goal()),
+            _ if self.must_take_from_trash() || self.has_newer_restore() => {
+                VmPhase::Absent.towards(self.goal())
+            }
             _ => self.state.towards(self.goal()),
         };
         if step.is_some_and(|step| self.storage_forbids(step) || self.host_shutdown_forbids(step)) {
@@ -498,6 +500,7 @@ impl VmReconciler {
         }
         if step == Some(VmStep::Prepare) {
             self.storage.prepared_from = self.desired.origin;
+            self.storage.prepared_rollbacks = self.desired.rollbacks;
         }
         self.enter(next);
         self.clear_retry_if_settled();

@@ -27,6 +27,8 @@ pub(super) struct StorageState {
     lacks_lease: bool,
     /// The origin with which the disks were last prepared.
     pub(super) prepared_from: DiskOrigin,
+    /// The VM's number of rollbacks at that time.
+    pub(super) prepared_rollbacks: u32,
 }
 
 impl StorageState {
@@ -98,6 +100,13 @@ impl VmReconciler {
             _ => false,
         };
         is_due && target != TargetState::Absent && matches!(origin, DiskOrigin::Trash(..))
+    }
+
+    /// Whether the guest is about to start on disks that a later restore is to replace.
+    pub(super) fn has_newer_restore(&self) -> bool {
+        matches!(self.state, VmPhase::Prepared | VmPhase::Defined)
+            && self.desired.origin == DiskOrigin::Backup
+            && self.desired.rollbacks != self.storage.prepared_rollbacks
     }
 
     pub(super) fn must_move_first(&self) -> bool {

@@ -185,7 +185,10 @@ impl Transaction<'_> {
         if !self.is_from_0_2 && self.vm(id).is_some_and(|vm| vm.status.replicas.source_failed) {
             self.set_replica_aside(id);
         }
+        // The restore that this one replaces may end meanwhile, and let the guest start.
+        let may_start = restore.purpose == RestorePurpose::Recovery && !self.is_from_0_2;
         self.update_vm(id, |status| {
+            status.restarts += u32::from(may_start);
             (status.origin, status.restore) = (DiskOrigin::Backup, Some(restore));
             status.action = None;
             status.rollbacks += 1;
