@@ -36,6 +36,8 @@ pub(super) struct StoredBackup {
     pub(super) metadata: BackupMetadata,
     /// Why at least one disk was read completely.
     pub(super) full_read: Option<String>,
+    /// False if an earlier attempt stored it, and this host has made another backup since.
+    pub(super) is_latest: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -90,15 +92,17 @@ impl BackupAttempt {
         {
             let is_full = manifest.disks.iter().any(|disk| !disk.incremental);
             let full_read = is_full.then(|| "no dirty bitmap was used".to_owned());
-            return Ok(StoredBackup { metadata, full_read });
+            let later = latest.map(|id| self.load(&repository, id)).transpose()?.flatten();
+            let is_latest = later.is_none_or(|(_, later)| later.sequence() <= metadata.sequence());
+            return Ok(StoredBackup { metadata, full_read, is_latest });
         }
         let mut parents = Vec::new();
         for id in latest.into_iter().chain(request.parent.filter(|id| Some(*id) != latest)) {
             parents.extend(self.load(&repository, id)?);
         }
         // The VM has come from another host, or its latest backup was deleted. Without a parent,
-        // most of its data would be sent again.
-        if parents.is_empty() {
+        // most of its data would be sent again. The request's parent may be older than that host's last backup.
+        if parents.is_empty() || latest.is_none() {
             let found = repository.find_parent(&self.request.origin.vm.to_string(), progress)?;
             parents.extend(found.and_then(|manifest| self.with_metadata(manifest)));
         }
@@ -123,7 +127,7 @@ impl BackupAttempt {
                 self.saved_disks(&capture).find_map(|it| Some(it.full_read.as_ref()?.to_string()))
             }
         };
-        Ok(StoredBackup { metadata, full_read })
+        Ok(StoredBackup { metadata, full_read, is_latest: true })
     }
 
     /// Captures the VM or volume. Returns it with the spec of a VM that can take its disks.

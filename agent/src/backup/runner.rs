@@ -225,7 +225,7 @@ impl BackupRunner {
             statistics.read += ByteCount(progress.read_bytes());
             statistics.stored += ByteCount(progress.stored_bytes());
             let error = match result {
-                Ok(StoredBackup { metadata, full_read }) => {
+                Ok(StoredBackup { metadata, full_read, .. }) => {
                     let duration_ms = started.elapsed().into();
                     return Ok((
                         metadata,
@@ -273,7 +273,11 @@ impl BackupRunner {
         let (log, counters) = (self.0.log.clone(), Arc::clone(progress));
         let mut work = pin!(blocking::run_long(move || {
             let stored = attempt.run(log.latest(&attempt.request), &counters);
-            stored.inspect(|_| log.set_latest(&attempt.request))
+            stored.inspect(|it| {
+                if it.is_latest {
+                    log.set_latest(&attempt.request);
+                }
+            })
         }));
         if let Some(result) = cancel.run_until_cancelled(&mut work).await {
             return result?;

@@ -166,7 +166,10 @@ impl DataWorld {
                 }
                 (_, None) => Err("the disk is missing"),
                 (Some(vm), Some(content)) => {
-                    let latest = backups.latest.insert(id, backup.request.manifest);
+                    let latest = backups.latest.get(&id).copied();
+                    if self.repository.content(backup.request.manifest).is_none() {
+                        backups.latest.insert(id, backup.request.manifest);
+                    }
                     Ok(self.repository.store(
                         &backup.request,
                         vm,

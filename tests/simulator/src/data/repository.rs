@@ -107,7 +107,10 @@ impl Repository {
         ledger: &mut Ledger,
     ) -> BackupOutcome {
         let known = latest.iter().chain(&request.parent).filter_map(|id| self.0.get(id));
-        let parent = known.max_by_key(|it| it.metadata.sequence()).or(self.newest(vm.id));
+        let parent = known
+            .chain(self.newest(vm.id).filter(|_| latest.is_none()))
+            .max_by_key(|it| it.metadata.sequence())
+            .or(self.newest(vm.id));
         let metadata = BackupMetadata {
             origin: request.origin.clone(),
             taken_at,
