@@ -89,7 +89,7 @@ fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
     assert_eq!(names(), "vm2-old", "its new disk went with it");
     let late = vms.make_on(&two, None).unwrap_err().to_string();
     assert_eq!(late, format!("there is no volume {id} on this host"));
-    two.migration_role = MigrationRole::Destination {
+    two.migration_role = novacron_protocol::migration::MigrationRole::Destination {
         attempt: 1,
         from: novacron_protocol::HostId::from_uuid(two.id.as_uuid()),
     };

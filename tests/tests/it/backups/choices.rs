@@ -52,13 +52,13 @@ fn volume_comes_back_from_its_backup(lab: &Lab) -> Result<()> {
     lab.network.cut(1)?;
     let operation = lab.cli().run_line("backup create --volume copy-data --detach")?;
     for change in ["volume delete copy-data", "vm disk attach copy data --volume copy-data"] {
-        ensure_rejected(run(lab, change), "is still running")?;
+        ensure_rejected(lab.cli().run_line(change), "is still running")?;
     }
     lab.network.heal(1)?;
     run(lab, &format!("operation wait {operation}; volume delete copy-data --purge"))?;
     let restore =
         format!("backup restore {} --as again", backups_of(lab, "copy-data")?[0].meta.name);
-    ensure_rejected(run(lab, &format!("{restore} --start")), "cannot start")?;
+    ensure_rejected(lab.cli().run_line(&format!("{restore} --start")), "cannot start")?;
     run(lab, &format!("{restore}; vm disk attach copy data --volume again"))?;
     ensure!(is_written(lab, "copy", "data-data.qcow2")? && lab.fleet().vm("again").is_err());
     Ok(())
