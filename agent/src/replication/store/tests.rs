@@ -6,6 +6,7 @@ use novacron_protocol::vm::DataDisk;
 use uuid::Uuid;
 
 use super::*;
+use crate::storage::images::ImageStore;
 use crate::testing::{desired_vm, vm_files};
 
 /// The host that runs the VM.
