@@ -52,6 +52,15 @@ impl Transaction<'_> {
             if !self.is_from_0_2 && open == Some(OperationKind::EditVm) {
                 reason.push_str("; the change to the spec stays");
             }
+            let fills_disks =
+                |it| matches!(it, OperationKind::RestoreVm | OperationKind::RecoverVm);
+            if open.is_some_and(fills_disks)
+                && !fills_disks(kind)
+                && kind != OperationKind::DeleteVm
+                && !self.is_from_0_2
+            {
+                reason.push_str("; the disks are still replaced");
+            }
             self.end_operation_on(subject, OperationStatus::Cancelled { reason });
         }
         self.insert_operation(id, kind, subject);

@@ -141,7 +141,7 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             _ => Refuse,
         },
         Restoring => match request {
-            Delete | Edit | Rename | Repin | PlaceReplica | FailOver => Allow,
+            Delete | Rename | Repin | PlaceReplica | FailOver => Allow,
             _ => Refuse,
         },
         RestoringLive => match request {
@@ -207,6 +207,7 @@ pub(crate) const fn admit_0_2(activity: VmActivity, request: VmRequest) -> Admis
     use {VmActivity as A, VmRequest as R};
     match (activity, request) {
         (_, R::KeepPowerState)
+        | (A::Restoring, R::Edit)
         | (A::ChangingSnapshots | A::ChangingHardware, _)
         | (A::BeingBackedUp, R::Delete | R::DetachDisk)
         | (A::BeingCloned, R::Revert | R::TakeSnapshot | R::ChangeHardware) => Admission::Allow,
