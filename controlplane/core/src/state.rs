@@ -319,7 +319,7 @@ impl State {
     /// The VM whose spec claims a volume.
     pub fn volume_user(&self, id: VolumeId) -> Option<&Vm> {
         let mut claiming = self.resources.vms.with_key(&VmKey::Volume(id));
-        claiming.find(|vm| vm.status.target != TargetState::Absent)
+        claiming.find(|vm| vm.status.target != TargetState::Absent).or_else(|| self.restorer_of(id))
     }
 
     /// The host to which `vm` is assigned.

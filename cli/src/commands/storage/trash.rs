@@ -141,11 +141,11 @@ pub(crate) fn restorable(client: &Client) -> CliResult<Vec<TrashEntryView>> {
     Ok(entries)
 }
 
-/// Selects the entry to restore. A replica yields to the disks that it was a copy of.
+/// Selects the entry to restore. A deleted VM goes before its replica and its earlier disks.
 pub(crate) fn choose(entries: &[TrashEntryView], reference: &str) -> CliResult<TrashEntryView> {
     let mut found = matching(entries, reference);
     if found.iter().any(|entry| entry.kind == TrashKind::Vm) {
-        found.retain(|entry| entry.kind != TrashKind::Replica);
+        found.retain(|entry| !matches!(entry.kind, TrashKind::Replica | TrashKind::ReplacedDisks));
     }
     only(found, reference)
 }
@@ -153,7 +153,12 @@ pub(crate) fn choose(entries: &[TrashEntryView], reference: &str) -> CliResult<T
 pub(crate) fn matching(entries: &[TrashEntryView], reference: &str) -> Vec<TrashEntryView> {
     let is_meant =
         |it: &&TrashEntryView| it.name.as_str() == reference || it.id.to_string() == reference;
-    entries.iter().filter(is_meant).cloned().collect()
+    let found = Vec::from_iter(entries.iter().filter(is_meant).cloned());
+    let begun = Vec::from_iter(
+        entries.iter().filter(|it| it.id.to_string().starts_with(reference)).cloned(),
+    );
+    // A short text is more likely a name, and a purge cannot be undone.
+    if found.is_empty() && begun.len() == 1 && reference.len() >= 8 { begun } else { found }
 }
 
 fn only(mut found: Vec<TrashEntryView>, reference: &str) -> CliResult<TrashEntryView> {

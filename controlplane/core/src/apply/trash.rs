@@ -6,8 +6,8 @@ mod restore;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart};
-use novacron_protocol::vm::TargetState;
+use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart, TrashUse};
+use novacron_protocol::vm::{DiskOrigin, TargetState};
 use novacron_protocol::{HostId, Millis, Name, ObjectId, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -124,9 +124,19 @@ impl Transaction<'_> {
         let has_files =
             !is_purged && self.host_of(vm).is_some_and(|host| host.platform().is_some());
         let is_listed = status.trash.is_some_and(|entry| self.trash.entry(entry).is_some());
+        // The host may never have taken the disks out of the trash.
+        let source = match status.origin {
+            DiskOrigin::Trash(entry, TrashUse::Undelete) if is_purged => {
+                self.trash.entry(entry).cloned()
+            }
+            _ => None,
+        };
         if has_copies || has_files || is_listed || status.rollbacks > 0 {
             let deleted = DeletedVm { vm: vm.clone(), age: self.trash.next_age(), is_purged };
             self.trash.deleted_vms.insert(id, Arc::new(deleted));
+        }
+        if let Some(entry) = source {
+            self.put_entry(TrashEntry { is_purging: true, ..entry });
         }
     }
 

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::backup::catalog::{BackupState, CoverageStatus, DesiredBackup};
 use novacron_protocol::storage::image::FileRole;
-use novacron_protocol::{HostId, ImageId, Millis, ObjectId, Timestamp, VmId};
+use novacron_protocol::{HostId, ImageId, Millis, ObjectId, Timestamp, VmId, VolumeId};
 use uuid::Uuid;
 
 use super::State;
+use crate::rejection::Rejection;
 use crate::resources::backup::catalog::{Backup, BackupKey};
 use crate::resources::vm::{Vm, VmKey};
 
@@ -55,6 +56,18 @@ impl State {
             .filter(|it| it.spec.boot.file(FileRole::Kernel).is_some())
             .map(|it| it.meta.id)
             .collect()
+    }
+
+    /// Fails while a host may still be reading `volume` for a backup.
+    pub(crate) fn check_not_backing_up(&self, volume: VolumeId) -> Result<(), Rejection> {
+        match self.backups_of(VmId::from_uuid(volume.as_uuid())).find(|it| it.status.job.is_some())
+        {
+            Some(backup) => Err(conflict!(
+                "volume {} is busy: {backup} is still running; wait for it or cancel its operation",
+                backup.spec.origin.vm_name
+            )),
+            None => Ok(()),
+        }
     }
 
     /// The backups that `host` has been asked to make.

@@ -3,8 +3,9 @@
 use novacron_protocol::backup::catalog::BackupDisk;
 use novacron_protocol::limits::TRASH_PURGES_MAX;
 use novacron_protocol::storage::trash::{TrashKind, TrashUse, TrashedDisk, derived_id};
-use novacron_protocol::vm::{DataDisk, DiskOrigin, Firmware, VmSpec, VmState};
-use novacron_protocol::{ByteCount, ImageId, Name, ObjectId, VcpuCount, VmId};
+use novacron_protocol::vm::{DataDisk, DiskOrigin, Firmware, TargetState, VmSpec, VmState};
+use novacron_protocol::{ByteCount, ImageId, Name, ObjectId, VcpuCount, VmId, VolumeId};
+use uuid::Uuid;
 
 use super::State;
 use crate::rejection::Rejection;
@@ -90,6 +91,17 @@ impl State {
         }
     }
 
+    /// The VM that is being made from a trash entry to which `volume` belongs.
+    pub(super) fn restorer_of(&self, volume: VolumeId) -> Option<&Vm> {
+        let [first, last] =
+            [Uuid::nil(), Uuid::max()].map(|id| VmKey::Trash(ObjectId::from_uuid(id)));
+        self.resources.vms.with_keys(first..=last).find(|vm| {
+            let entry = vm.trash_source().and_then(|id| self.trash.entry(id));
+            vm.status.target != TargetState::Absent
+                && entry.is_some_and(|it| it.disks().any(|(_, disk)| disk.volume == Some(volume)))
+        })
+    }
+
     /// The current or last record of the VM that `entry` came from.
     pub(crate) fn trashed_vm(&self, entry: &TrashEntry) -> Option<&Vm> {
         let deleted = || Some(&self.trash.deleted_vms.get(&entry.vm?)?.vm);
@@ -134,7 +146,7 @@ impl State {
         }
         let (mut spec, mut warnings) = (vm.spec.clone(), Vec::new());
         spec.disks.iter_mut().for_each(|disk| disk.volume = None);
-        for (_, disk) in entry.disks() {
+        for (pool, disk) in entry.disks() {
             let Some(id) = disk.volume else { continue };
             let volume =
                 self.volume_in(&entry.project, id).filter(|_| self.volume_user(id).is_none());
@@ -148,6 +160,17 @@ impl State {
                 (Some(at), None) => warnings.push(left_out(&spec.disks.remove(at).name)),
                 (None, None) if disk.name.is_none() => {
                     return Err(refuse("the volume with its root disk is gone or in use"));
+                }
+                (None, Some((host, it))) if disk.name.is_none() => {
+                    let is_reachable =
+                        self.is_shared_pool(pool) || entry.host() == Some(host.meta.id);
+                    if it.pool.as_ref() != pool || !is_reachable || self.volume_move(id).is_some() {
+                        return Err(conflict!(
+                            "cannot restore {entry}: volume {} with its root disk was moved; move it back",
+                            it.name
+                        ));
+                    }
+                    spec.disk = Some(it.size).filter(|size| *size > disk.size).or(spec.disk);
                 }
                 (None, _) => {}
             }
@@ -176,7 +199,10 @@ impl State {
         }
         let (known, mut disks) = (std::mem::take(&mut spec.disks), Vec::new());
         for (pool, TrashedDisk { name, size, volume }) in entry.disks() {
-            let saved = BackupDisk::new(name.clone(), *size);
+            // A disk that became a volume may have grown since.
+            let grown =
+                volume.and_then(|id| self.volume_in(&entry.project, id)).map(|(_, it)| it.size);
+            let saved = BackupDisk::new(name.clone(), grown.unwrap_or_default().max(*size));
             if volume.is_some_and(|id| self.volume_in(&entry.project, id).is_none()) {
                 warnings.push(left_out(&saved.name));
                 continue;

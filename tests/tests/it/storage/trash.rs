@@ -69,6 +69,7 @@ fn deleted_and_replaced_data_comes_back_until_it_expires() -> Result<()> {
         lab.add_repository()?;
         deleted_vm_comes_back_whole(lab)?;
         restore_in_place_is_undone(lab)?;
+        kept_root_volume_comes_back_as_it_is_now(lab)?;
         dropped_replica_becomes_a_vm(lab)?;
         deletion_on_an_unreachable_host_is_taken_back(lab)?;
         shared_disks_come_back_on_another_host(lab)?;
@@ -157,6 +158,25 @@ fn restore_in_place_is_undone(lab: &Lab) -> Result<()> {
         ensure!([is_written(lab, "db", "disk.qcow2")?, has_snapshot()?] == [is_undone; 2]);
     }
     run(lab, "vm snapshot revert db newer")
+}
+
+fn kept_root_volume_comes_back_as_it_is_now(lab: &Lab) -> Result<()> {
+    run(
+        lab,
+        "vm create grown --image sector --memory 64MiB --stopped; vm delete grown --keep-disks",
+    )?;
+    run(lab, "volume resize grown-root 90MiB")?;
+    (1..=2).try_for_each(|host| lab.network.cut(host))?;
+    run(lab, "vm recover grown --from trash --detach")?;
+    let claimed = lab.cli().run_line("volume delete grown-root");
+    (1..=2).try_for_each(|host| lab.network.heal(host))?;
+    ensure_rejected(claimed, "claimed")?;
+    let vm = lab
+        .fleet()
+        .wait_state("grown", VmStatus::Stopped, LIMIT)
+        .and_then(|_| lab.fleet().vm("grown"))?;
+    assert_eq!(vm.spec.disk, Some("90MiB".parse()?));
+    run(lab, "vm delete grown --purge")
 }
 
 fn dropped_replica_becomes_a_vm(lab: &Lab) -> Result<()> {

@@ -72,18 +72,6 @@ impl Transaction<'_> {
         Err(conflict!("cannot back up volume {}: {cause}", volume.name))
     }
 
-    /// Fails while a host may still be reading `volume` for a backup.
-    pub(crate) fn check_not_backing_up(&self, volume: VolumeId) -> Result<(), Rejection> {
-        match self.backups_of(VmId::from_uuid(volume.as_uuid())).find(|it| it.status.job.is_some())
-        {
-            Some(backup) => Err(conflict!(
-                "volume {} is busy: {backup} is still running; wait for it or cancel its operation",
-                backup.spec.origin.vm_name
-            )),
-            None => Ok(()),
-        }
-    }
-
     fn start_backup(
         &mut self,
         new: &NewBackup,

@@ -35,7 +35,7 @@ impl State {
         } else if vm.volumes().any(|volume| self.volume_user(volume).is_some()) {
             "another VM has claimed one of its volumes"
         } else {
-            return Ok(());
+            return vm.volumes().try_for_each(|volume| self.check_not_backing_up(volume));
         };
         Err(conflict!("the deletion of {vm} cannot be cancelled: {cause}"))
     }
@@ -71,6 +71,10 @@ impl Transaction<'_> {
 
     pub(super) fn restore_trashed_vm(&mut self, entry: ObjectId, new: &NewVm) -> ApplyResult {
         let entry = self.idle_entry(entry)?;
+        entry
+            .disks()
+            .filter_map(|(_, it)| it.volume)
+            .try_for_each(|it| self.check_not_backing_up(it))?;
         self.target_project = Some(entry.project.clone());
         let mut vm = self.new_vm(new, self.check_spec(&entry.project, &new.spec)?)?;
         self.check_volumes(&vm, &new.spec, &[], entry.host())?;
@@ -193,6 +197,15 @@ impl Transaction<'_> {
         }
         for (pool, disk) in entry.disks() {
             let data = vm.spec.disks.iter().find(|it| Some(&it.name) == disk.name.as_ref());
+            // The id of a disk begins with the time of its attachment.
+            let attached_by = data.and_then(|it| vm.status.disk_ids.0.get(&it.name));
+            if attached_by
+                .is_some_and(|id| id.as_uuid().as_u128() >> 80 > u128::from(entry.since.0))
+            {
+                return Err(refuse(
+                    "another disk has taken the name of one of its disks; make a copy with --copy",
+                ));
+            }
             let fits = data.is_none_or(|data| data.size >= disk.size) && disk.volume.is_none();
             if !fits || vm.disk_places().all(|own| own != (pool, disk.name.as_ref())) {
                 return Err(refuse(
