@@ -75,6 +75,11 @@ impl State {
         self.resources.backups.with_key(&BackupKey::Host(host))
     }
 
+    /// The protected backups that `repository` does not record as such.
+    pub fn unsaved_protections(&self, repository: ObjectId) -> impl Iterator<Item = &Backup> {
+        self.resources.backups.with_key(&BackupKey::UnsavedProtection(repository))
+    }
+
     /// The backups that must be removed from their repositories.
     pub fn deleting_backups(&self) -> impl Iterator<Item = &Backup> {
         self.resources.backups.with_key(&BackupKey::Deleting)

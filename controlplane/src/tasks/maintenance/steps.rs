@@ -159,6 +159,21 @@ impl RepositoryWorker<'_> {
         Ok(TaskSummary { is_warning: damaged_pack.is_some(), ..message.into() })
     }
 
+    /// Records new protections in the repository, where they outlive a restore of the control plane.
+    pub(super) async fn save_protections(&self) -> Result<()> {
+        let state = self.context.state();
+        let ids = Vec::from_iter(
+            state
+                .unsaved_protections(self.access.id)
+                .take(SMALL_BATCH)
+                .map(|it| it.spec.manifest.to_string()),
+        );
+        drop(state);
+        self.run(MaintenanceStep::Protect(ids.iter().map(|id| (id.clone(), true)).collect()))
+            .await?;
+        self.record(self.changes(&ids, |_, backup| CatalogChange::ProtectionSaved { backup })).await
+    }
+
     /// Marks the backups that need a part of a pack that some reader has found damaged.
     pub(super) async fn find_damage(&self) -> Result<()> {
         let state = self.context.state();

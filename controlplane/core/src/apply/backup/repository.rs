@@ -203,6 +203,8 @@ impl Transaction<'_> {
             CatalogChange::Found { manifest, ref metadata, protected } => {
                 // The task reports the backups that did not fit into the catalog.
                 self.import_backup(repository, manifest, metadata);
+                // A reader may have marked its packs while the catalog lacked it.
+                self.suspect_damage(repository);
                 let imported = self.backup_at(repository, manifest).map(|it| it.meta.id);
                 if let Some(backup) = imported.filter(|_| protected) {
                     self.change_catalog(repository, &CatalogChange::Protected { backup });

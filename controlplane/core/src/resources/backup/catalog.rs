@@ -76,6 +76,8 @@ pub enum BackupKey {
     /// The backup is failed or damaged.
     Error,
     Deleting,
+    /// The repository, which has yet to learn that the backup is protected.
+    UnsavedProtection(ObjectId),
 }
 
 impl Spec for BackupSpec {
@@ -96,6 +98,8 @@ impl Spec for BackupSpec {
         keys.extend(status.job.map(|job| BackupKey::Host(job.host)));
         keys.extend(status.error.as_ref().map(|_| BackupKey::Error));
         keys.extend(status.deleting.then_some(BackupKey::Deleting));
+        let is_unsaved = spec.protected && !status.protection_saved && status.metadata.is_some();
+        keys.extend(is_unsaved.then_some(BackupKey::UnsavedProtection(spec.repository)));
         keys
     }
 }
