@@ -41,7 +41,7 @@ pub(crate) struct RestoreArgs {
     /// Create a VM with this name, or a volume from a volume's backup
     #[arg(long = "as", value_name = "NAME", group = "destination")]
     name: Option<Name>,
-    /// Replace the disks of the VM that was backed up, discarding their current data
+    /// Replace the disks of the VM that was backed up, and move the current ones to the trash
     #[arg(long, group = "destination")]
     in_place: bool,
     /// Replace only this disk: `root` or a data disk; can be repeated

@@ -20,6 +20,7 @@ use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostLocation, HostSpec};
 use crate::resources::{ResourceId, ResourceKind};
 use crate::store::Manifest;
+use crate::store::default_project;
 
 impl Lifecycle for HostSpec {
     fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
@@ -40,6 +41,30 @@ impl Lifecycle for HostSpec {
 }
 
 impl Transaction<'_> {
+    /// Reports the volumes that a host returns without, although nothing was to take them.
+    fn report_lost_volumes(&mut self, before: &Host, inventory: &HostInventory) {
+        let known =
+            before.status.inventory.iter().filter(|_| !before.is_connected() && !self.is_from_0_2);
+        let lost = known.flat_map(|it| &it.volumes).filter(|it| {
+            inventory.volume(it.id).is_none()
+                && !self.is_shared_pool(it.pool.as_ref())
+                && !before.status.deleted.contains(&it.id)
+                && self.volume_user(it.id).is_none()
+                && self.volume_move(it.id).is_none()
+        });
+        for volume in Vec::from_iter(lost) {
+            let message = format!("volume {} is no longer on {before}", volume.name);
+            let project = volume.project.clone().unwrap_or_else(default_project);
+            self.record_difference(&message);
+            self.emit_in(
+                Some(project),
+                EventKind::VolumeChanged,
+                ResourceId::Host(before.meta.id),
+                message,
+            );
+        }
+    }
+
     pub(crate) fn set_inventory(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
         let host = self.require_host(id)?;
         if host.status.inventory.as_ref() != Some(inventory) {
@@ -55,6 +80,7 @@ impl Transaction<'_> {
             if inventory.cloud.is_none() && before.spec.credentials.is_some() {
                 self.set_credentials(id, None)?;
             }
+            self.report_lost_volumes(&before, inventory);
             self.observe_networks(&before);
             self.observe_pools(id, inventory, &previous.map(|it| it.volumes).unwrap_or_default());
             self.observe_volumes(&inventory.volumes);

@@ -321,6 +321,14 @@ impl Transaction<'_> {
                 "{backup} is of a volume, which cannot start or keep an identity"
             ));
         }
+        let is_taken = || {
+            self.volumes()
+                .values()
+                .any(|(_, it)| it.name == new.name && it.is_in(&self.target_project()))
+        };
+        if backup.spec.origin.is_volume && is_taken() {
+            return Err(conflict!("cannot restore {backup}: volume {} already exists", new.name));
+        }
         if let Some(plan) = self.recovery_plan_of(new.id) {
             return Err(conflict!("cannot restore {backup} with its VM's id: {plan} has that VM"));
         }

@@ -102,7 +102,10 @@ impl Transaction<'_> {
         })?;
         let (host, leftover) =
             (vm.status.host?, DesiredVm { retention: DiskRetention::All, ..vm.desired() });
-        let cause = format!("host {} has lost it", self.host_name(Some(host)));
+        let cause = format!(
+            "host {} has lost it, and keeps any newer disks in the trash",
+            self.host_name(Some(host))
+        );
         self.cancel_queue(id, &cause);
         self.set_replica_aside(id);
         self.return_to_source(id, &cause);

@@ -106,6 +106,7 @@ impl Transaction<'_> {
             messages.extend(shared.map(|it| format!("{vm} shares address {it} with another VM")));
         }
         for message in messages {
+            self.record_difference(&message);
             self.emit(EventKind::VmAddressConflict, ResourceId::Vm(id), message);
         }
     }
