@@ -23,8 +23,8 @@ fn backups_follow_the_choice_of_disks_and_destination() -> Result<()> {
         deleted_disk_is_restored(lab, &first)?;
         another_project_gets_a_copy(lab, &first)?;
         skipped_disk_is_left_alone(lab)?;
-        volume_comes_back_from_its_backup(lab)?;
-        prune_does_what_its_preview_said(lab, &first)
+        prune_does_what_its_preview_said(lab, &first)?;
+        volume_comes_back_from_its_backup(lab)
     })
 }
 
