@@ -8,6 +8,8 @@ use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::store::{DEFAULT_PROJECT, Object};
+use novacron_protocol::VolumeId;
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{HostId, Name};
 
 use super::http::extract::truncate;
@@ -64,4 +66,23 @@ pub(crate) fn host_of(vm: &Vm) -> Result<HostId, ApiError> {
 pub(crate) fn missing(kind: &str, text: impl Display) -> ApiError {
     let text = truncate(&text.to_string());
     ApiError::new(ProblemCode::NotFound, format!("there is no {kind} {text}"))
+}
+
+/// Finds a volume by id, or by name if no other volume in `project` has that name.
+pub(crate) fn volume<'a>(
+    state: &'a State,
+    project: &Name,
+    text: &str,
+) -> Result<(&'a Host, &'a Volume), ApiError> {
+    if let Some(found) = text.parse().ok().and_then(|id| state.volume_in(project, id)) {
+        return Ok(found);
+    }
+    let mut named = state.volumes();
+    named.retain(|_, (_, volume)| volume.is_in(project) && volume.name.as_str() == text);
+    if named.len() > 1 {
+        let ids: Vec<String> = named.keys().map(VolumeId::to_string).collect();
+        let detail = format!("several volumes are called {text}: {}", ids.join(", "));
+        return Err(ApiError::new(ProblemCode::Conflict, detail).hint("use the volume's id"));
+    }
+    named.into_values().next().ok_or_else(|| missing("volume", text))
 }

@@ -333,7 +333,7 @@ impl Transaction<'_> {
             && !self.is_on_cloud_host(vm)
         {
             self.update_vm(id, |status| {
-                status.trash = Some(ObjectId::from_uuid(operation.as_uuid()))
+                status.trash = Some(ObjectId::from_uuid(operation.as_uuid()));
             });
         }
     }

@@ -16,7 +16,6 @@ use novacron_protocol::{Generation, ObjectId, OperationId, Timestamp, VmId};
 
 use super::DataWorld;
 use super::files::HostFiles;
-use super::host::DataHost;
 use super::ledger::Ledger;
 use super::repository::{self, Repository};
 use crate::env::rng::SimRng;
@@ -146,8 +145,11 @@ impl HostBackups {
 
 impl DataWorld {
     pub(super) fn step_backups(&mut self, node: usize) {
-        let DataHost { machine, files, backups, clock, .. } = &mut self.hosts[node];
-        let (Some(core), at) = (machine.core(), clock.timestamp(self.ledger.now)) else { return };
+        let host = &mut self.hosts[node];
+        let (files, backups) = (&host.files, &mut host.backups);
+        let (Some(core), at) = (host.machine.core(), host.clock.timestamp(self.ledger.now)) else {
+            return;
+        };
         backups.follow(core);
         if !self.rng.chance(200) {
             return;

@@ -40,7 +40,7 @@ impl DataWorld {
             Command::Vm(VmCommand::SetTarget { vm, ref action, operation, .. }) => match action {
                 VmAction::Delete { purge: true, .. } => _ = self.ledger.purged_vms.insert(vm),
                 VmAction::TakeSnapshot(_) | VmAction::Revert(_) => {
-                    _ = self.claims.0.insert(operation, (vm, Promise::QueuedAction))
+                    _ = self.claims.0.insert(operation, (vm, Promise::QueuedAction));
                 }
                 _ => {}
             },
@@ -55,7 +55,7 @@ impl DataWorld {
                 self.claims.0.insert(new.operation, (new.vm, Promise::Backup(new.id, content)));
             }
             Command::Trash(TrashCommand::Purge { entry }) => {
-                _ = self.ledger.purged_entries.insert(entry)
+                _ = self.ledger.purged_entries.insert(entry);
             }
             _ => {}
         }

@@ -150,7 +150,7 @@ impl DataWorld {
         for message in session.up.drain(..) {
             match message {
                 FromAgent::Heartbeat(beat) => {
-                    fleet.handle_heartbeat(now, host, session.number, &beat)
+                    fleet.handle_heartbeat(now, host, session.number, &beat);
                 }
                 FromAgent::Inventory(inventory) => fleet.handle_inventory(now, host, *inventory),
                 FromAgent::Report(report) => fleet.handle_report(now, host, report),

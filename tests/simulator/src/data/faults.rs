@@ -51,7 +51,7 @@ impl DataWorld {
             }
             FaultKind::Blackout(_) => self.stop_leader(),
             FaultKind::ClusterRestored => {
-                drop(self.control.backups.insert(fault.number, self.control.state.clone()))
+                drop(self.control.backups.insert(fault.number, self.control.state.clone()));
             }
             _ => {}
         }
@@ -109,7 +109,7 @@ impl DataWorld {
             match *kind {
                 FaultKind::WallClock { ahead_s, .. } => self.control.clock.set_wall(ahead_s * 1000),
                 FaultKind::HostClock { host, ahead_s } => {
-                    self.hosts[host].clock.set_wall(ahead_s * 1000)
+                    self.hosts[host].clock.set_wall(ahead_s * 1000);
                 }
                 _ => {}
             }

@@ -85,7 +85,7 @@ impl Transaction<'_> {
             let migration = self.vm(vm_id).and_then(|vm| vm.status.migration.as_ref());
             match migration.map(|it| it.phase) {
                 Some(Phase::Switchover) => {
-                    self.return_to_source(vm_id, &format!("host {name} is lost"))
+                    self.return_to_source(vm_id, &format!("host {name} is lost"));
                 }
                 _ => self.lose_disks(vm_id, (id, &name)),
             }

@@ -22,7 +22,6 @@ use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::routes::{Route, RouteGroup, routes};
-use crate::api::v1::storage::volume;
 use crate::api::v1::view;
 use crate::threads::run_blocking;
 
@@ -123,8 +122,7 @@ async fn create_for_volume(
 ) -> ApiResult {
     let CreateBackup { repository, full, protected } = body;
     let state = ctx.read_latest().await?.state;
-    let vm =
-        VmId::from_uuid(volume::by_id_or_name(&state, ctx.project(), &ctx.target)?.1.id.as_uuid());
+    let vm = VmId::from_uuid(find::volume(&state, ctx.project(), &ctx.target)?.1.id.as_uuid());
     let (id, operation) = (ObjectId::from_uuid(ctx.new_id()), ctx.new_operation());
     let new = NewBackup { id, operation, vm, repository, full, protected };
     accepted(&ctx, &ctx.change(BackupCommand::StartVolume(new)).await?)

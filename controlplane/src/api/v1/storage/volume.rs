@@ -82,7 +82,7 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     responses((status = 200, description = "The volume", body = VolumeView)))]
 async fn get(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
-    let (_, volume) = by_id_or_name(&read.state, ctx.project(), &ctx.target)?;
+    let (_, volume) = find::volume(&read.state, ctx.project(), &ctx.target)?;
     Ok(respond(&read.state, volume.id, StatusCode::OK)?.read_from(&read))
 }
 
@@ -145,8 +145,7 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVolume>) -> A
 async fn update(mut ctx: RequestContext, Json(body): Json<CreateVolume>) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
     let state = ctx.read_latest().await?.state;
-    let ((host, known), size) =
-        (by_id_or_name(&state, ctx.project(), &ctx.target)?, body.spec.size);
+    let ((host, known), size) = (find::volume(&state, ctx.project(), &ctx.target)?, body.spec.size);
     check_unlabelled(&body.labels)?;
     check_unchanged("/name", &known.name, &body.name)?;
     check_unchanged("/spec/pool", &known.pool, &body.spec.pool)?;
@@ -403,24 +402,6 @@ fn by_id<'a>(
         .ok()
         .and_then(|id| state.volume_in(project, id))
         .ok_or_else(|| find::missing("volume", text))
-}
-
-/// Finds a volume by id, or by name if no other volume in `project` has that name.
-pub(in crate::api::v1) fn by_id_or_name<'a>(
-    state: &'a State,
-    project: &Name,
-    text: &str,
-) -> Result<(&'a Host, &'a Volume), ApiError> {
-    by_id(state, project, text).or_else(|missing| {
-        let mut named = state.volumes();
-        named.retain(|_, (_, volume)| volume.is_in(project) && volume.name.as_str() == text);
-        if named.len() > 1 {
-            let ids: Vec<String> = named.keys().map(VolumeId::to_string).collect();
-            let detail = format!("several volumes are called {text}: {}", ids.join(", "));
-            return Err(ApiError::new(ProblemCode::Conflict, detail).hint("use the volume's id"));
-        }
-        named.into_values().next().ok_or(missing)
-    })
 }
 
 fn respond(state: &State, id: VolumeId, status: StatusCode) -> ApiResult {
