@@ -1,5 +1,6 @@
 //! Derives the activities of a VM, and looks its requests up in the admission table.
 
+use novacron_protocol::backup::restore::RestorePurpose;
 use novacron_protocol::vm::{DiskOrigin, TargetState};
 use novacron_protocol::{HostId, OperationId, VmId};
 use strum::IntoEnumIterator as _;
@@ -112,6 +113,10 @@ impl State {
                     && vm.depends_on_backup() == (activity == A::RestoringLive),
                 "is being restored from a backup; wait for the end",
             ),
+            A::ReplacingDisks => when(
+                self.restore_in_place_of(vm).is_some(),
+                "is being restored in place; wait for the end",
+            ),
             A::ReceivingDisks => when(
                 matches!(
                     vm.status.origin,
@@ -158,12 +163,25 @@ impl State {
         match activity {
             VmActivity::ChangingSnapshots => Vec::from_iter(self.snapshot_operation_of(vm).map(id)),
             VmActivity::ChangingHardware => Vec::from_iter(self.live_edit_of(vm).map(id)),
+            VmActivity::ReplacingDisks => {
+                Vec::from_iter(self.vm(vm).and_then(|vm| self.restore_in_place_of(vm)).map(id))
+            }
             VmActivity::HasQueue => self.queued_for(vm).map(id).collect(),
             VmActivity::BeingBackedUp => {
                 self.backups_of(vm).filter_map(|it| Some(it.status.job?.operation)).collect()
             }
             _ => Vec::new(),
         }
+    }
+
+    /// A cancelled restore does not count, so that a VM on a silent host can still be deleted.
+    fn restore_in_place_of(&self, vm: &Vm) -> Option<&Operation> {
+        let restore = vm
+            .status
+            .restore
+            .as_ref()
+            .filter(|it| it.purpose == RestorePurpose::InPlace && !it.live && !it.cancelled)?;
+        self.operation(restore.id).filter(|it| it.is_open())
     }
 
     fn live_edit_of(&self, vm: VmId) -> Option<&Operation> {

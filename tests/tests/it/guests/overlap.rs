@@ -218,9 +218,13 @@ impl Case<'_> {
         let vm = self.lab.fleet().vm(vm)?;
         let id = vm.meta.id.to_string();
         let own = self.lab.host(vm.host.context("no host")?.name.as_str())?.vm_dir(&id);
-        let dir: PathBuf = if vm.spec.root.pool.is_some() { self.pool.join(id) } else { own };
-        for (file, byte) in [("disk.qcow2", Some(content.root)), ("data-data.qcow2", content.data)]
-        {
+        // A move that is cancelled leaves the disks that have moved in the new pool.
+        let data_pool = vm.spec.disks.first().and_then(|disk| disk.pool.as_ref());
+        for (file, pool, byte) in [
+            ("disk.qcow2", vm.spec.root.pool.as_ref(), Some(content.root)),
+            ("data-data.qcow2", data_pool, content.data),
+        ] {
+            let dir: PathBuf = if pool.is_some() { self.pool.join(&id) } else { own.clone() };
             let Some(byte) = byte else { continue };
             let command = format!("{verb} -P {byte} 64k 64k");
             process::output(Command::new("qemu-io").args(["-c", &command]).arg(dir.join(file)))?;

@@ -23,6 +23,8 @@ pub enum VmActivity {
     AwaitingCleanup,
     /// A restore replaces the disks, or a boot test runs.
     Restoring,
+    /// A restore in place may replace the disks at any moment.
+    ReplacingDisks,
     /// A restore lets the guest run meanwhile, or has no earlier disks to fall back to.
     RestoringLive,
     /// The disks are being made from another VM or a replica, or in place of missing ones.
@@ -144,6 +146,8 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             Delete | Rename | Repin | PlaceReplica | FailOver => Allow,
             _ => Refuse,
         },
+        ReplacingDisks if matches!(request, Delete) => Queue,
+        ReplacingDisks => admit(Restoring, request),
         RestoringLive => match request {
             Start | Stop | ForceStop | Restart | Pause | Resume | Reset | KeepPowerState => Allow,
             DeleteSnapshot | Delete | Edit | Rename | Repin => Allow,
@@ -208,7 +212,7 @@ pub(crate) const fn admit_0_2(activity: VmActivity, request: VmRequest) -> Admis
     match (activity, request) {
         (_, R::KeepPowerState)
         | (A::Restoring, R::Edit)
-        | (A::ChangingSnapshots | A::ChangingHardware, _)
+        | (A::ChangingSnapshots | A::ChangingHardware | A::ReplacingDisks, _)
         | (A::BeingBackedUp, R::Delete | R::DetachDisk)
         | (A::BeingCloned, R::Revert | R::TakeSnapshot | R::ChangeHardware) => Admission::Allow,
         (A::BeingBackedUp, R::Revert | R::Restore | R::RestoreSomeDisks) => Admission::Allow,

@@ -306,7 +306,7 @@ fn every_operation_ends_after_any_interruption_in_any_phase() {
             }
         }
     }
-    let expected = "migrating ending-migration moving-disks restoring restoring-live receiving-disks \
+    let expected = "replacing-disks migrating ending-migration moving-disks restoring restoring-live receiving-disks \
                     being-cloned being-backed-up changing-snapshots changing-hardware being-preempted \
                     busy draining";
     assert_eq!(seen, expected.split(' ').map(str::to_owned).collect());
