@@ -202,6 +202,10 @@ impl Machine {
     /// host's lease to run the VM is about to expire, or if the VM has failed over to another host.
     /// The lease is no reason to stop a running VM with shared disks.
     pub fn may_halt(&self, now: Duration, vm: VmId) -> bool {
+        // A cold migration ends by powering off a domain whose guest has not run.
+        if self.hypervisor.is_cold_arrival(vm) {
+            return true;
+        }
         if self.hypervisor.epoch(vm).is_none() {
             return self.fencer.may_halt(now, vm);
         }

@@ -15,6 +15,8 @@ pub struct Hypervisor {
     written: BTreeSet<VmId>,
     /// VMs that migrated away and whose files have not been removed yet.
     migrated: BTreeSet<VmId>,
+    /// The domains that arrived by cold migration and have been paused ever since.
+    cold_arrivals: BTreeSet<VmId>,
     erased: Vec<VmId>,
     /// The epoch with which each domain with shared disks was defined.
     epochs: BTreeMap<VmId, u64>,
@@ -131,9 +133,8 @@ impl Hypervisor {
         }
     }
 
-    /// Moves a guest, which is off only if the migration `is_cold`,
-    /// to `destination`, where it arrives paused. Returns
-    /// whether the transfer succeeded.
+    /// Moves a guest, which is off only if the migration `is_cold`, to `destination`, where it
+    /// arrives paused. Returns whether the transfer succeeded.
     pub(super) fn transfer(&mut self, vm: VmId, is_cold: bool, destination: &mut Self) -> bool {
         if destination.is_unreachable || self.state(vm).is_none() || self.is_on(vm) == is_cold {
             return false;
@@ -143,12 +144,19 @@ impl Hypervisor {
         self.migrated.insert(vm);
         destination.domains.insert(vm, DomainState::Paused);
         destination.written.insert(vm);
+        if is_cold {
+            destination.cold_arrivals.insert(vm);
+        }
         destination.epochs.extend(self.epochs.remove_entry(&vm));
         true
     }
 
     pub fn state(&self, vm: VmId) -> Option<DomainState> {
         self.domains.get(&vm).copied()
+    }
+
+    pub(super) fn is_cold_arrival(&self, vm: VmId) -> bool {
+        self.cold_arrivals.contains(&vm)
     }
 
     pub fn has_migrated(&self, vm: VmId) -> bool {
@@ -160,6 +168,7 @@ impl Hypervisor {
     }
 
     fn switch(&mut self, vm: VmId, to: DomainState) -> TaskOutcome {
+        self.cold_arrivals.remove(&vm);
         match self.domains.get_mut(&vm) {
             Some(state) => {
                 *state = to;
