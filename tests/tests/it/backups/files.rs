@@ -35,8 +35,8 @@ fn files_and_disks_of_a_deleted_vm_are_recovered() -> Result<()> {
             assert!(stderr.contains(cause), "{script}: {stderr}");
         };
         shell(
-                "mkdir -p in/etc; head -c 5M /dev/urandom >'in/etc/a b+ü'; (cd in/etc; touch $(seq 250))
-                mke2fs -t ext4 -d in disk 16M; novacron image import files --raw --disk $PWD/disk
+                "mkdir -p in/etc; head -c 12M /dev/urandom >'in/etc/a b+ü'; (cd in/etc; touch $(seq 250))
+                mke2fs -t ext4 -d in disk 32M; novacron image import files --raw --disk $PWD/disk
                 novacron vm create web --image files --memory 128MiB
                 novacron repository key default >key; printf %064d 1 >wrong-key",
             )?;
@@ -66,6 +66,7 @@ fn files_and_disks_of_a_deleted_vm_are_recovered() -> Result<()> {
         fails(&format!("{offline} list $REPO --key-file wrong-key"), "key");
 
         // The middle of the largest pack belongs to the large file, so the download starts.
+        // It lies beyond the first 5 MiB of the disk, where Linux probes for signatures.
         shell(
             "pack=$(ls -S $(find $REPO/packs -type f) | head -1)
                 echo damage | dd of=$pack bs=1 seek=$(($(wc -c <$pack) * 2 / 3)) conv=notrunc",
