@@ -6,7 +6,7 @@ use novacron_protocol::planted::{InjectedBug, is_injected};
 use novacron_protocol::vm::{DiskOrigin, DiskRetention};
 use novacron_protocol::wire::desired::DesiredVm;
 
-/// What a host has recorded beside the files of a VM.
+/// The metadata that a host keeps beside the files of a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Residence {
     /// Whether this host has owned the VM.

@@ -17,7 +17,7 @@ const LEADERLESS: Duration = Duration::from_secs(2);
 /// the beginning of the schedule. Shortening a run therefore does not change its early faults.
 const PLANNED: Duration = Duration::from_secs(3_600);
 
-/// What a run simulates.
+/// The part of the system that a run simulates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
     /// Members, hosts and clients of one cluster

@@ -29,7 +29,7 @@ struct Options {
     /// Set the simulated duration of each run, in seconds
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// Select what to simulate
+    /// Select the scenario
     #[arg(long, value_enum, default_value = "cluster")]
     scenario: Scenario,
     /// Limit the search for a smaller failing case, in seconds

@@ -41,7 +41,7 @@ impl Lifecycle for HostSpec {
 }
 
 impl Transaction<'_> {
-    /// Reports the volumes that a host returns without, although nothing was to take them.
+    /// Reports the volumes that are unexpectedly missing when a host returns.
     fn report_lost_volumes(&mut self, before: &Host, inventory: &HostInventory) {
         let known =
             before.status.inventory.iter().filter(|_| !before.is_connected() && !self.is_from_0_2);

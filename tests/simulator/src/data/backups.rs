@@ -31,7 +31,7 @@ pub(super) struct HostBackups {
     process: ProcessState,
 }
 
-/// What the agent forgets when it stops.
+/// In-memory state, which is lost when the agent stops.
 #[derive(Debug, Default)]
 struct ProcessState {
     generation: Generation,

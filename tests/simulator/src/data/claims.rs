@@ -1,4 +1,4 @@
-//! Checks what the cluster reports against what has happened.
+//! Compares the reported status with the simulated data.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use super::DataWorld;
 use super::ledger::{Content, Effect, name_of};
 use crate::checks::{Invariant, Violation};
 
-/// What the open operations promise if they succeed.
+/// The expected results of the open operations, checked when they succeed.
 #[derive(Debug, Default)]
 pub(super) struct Claims(BTreeMap<OperationId, (VmId, Promise)>);
 
 #[derive(Debug, Clone, Copy)]
 enum Promise {
-    /// The manifest holds what the VM had when the request was accepted.
+    /// The manifest holds the data that the VM had when the request was accepted.
     Backup(ObjectId, Content),
     /// A snapshot or revert that is still queued, and so has no number.
     QueuedAction,
@@ -34,7 +34,7 @@ impl Claims {
 }
 
 impl DataWorld {
-    /// Records what an accepted command permits and promises.
+    /// Records the permitted data loss and the expected result of an accepted command.
     pub(super) fn observe_accepted(&mut self, command: &Command) {
         match *command {
             Command::Vm(VmCommand::SetTarget { vm, ref action, operation, .. }) => match action {
@@ -95,7 +95,7 @@ impl DataWorld {
         Ok(())
     }
 
-    /// Checks what must hold some time after the last fault.
+    /// Checks the invariants that apply some time after the last fault.
     pub(super) fn check_settled(&self) -> Result<(), Violation> {
         let state = &self.control.state;
         if state.recovery_mode().is_some() {
