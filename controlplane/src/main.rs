@@ -15,8 +15,8 @@ use novacron_controlplane::node::recover::{self, QuorumRecovery};
 use novacron_controlplane::node::run::MemberError;
 use novacron_controlplane::node::{bootstrap, recover_admin, restore, run};
 use novacron_daemon::{Clock, log};
+use novacron_protocol::Name;
 use novacron_protocol::wire::join_token::JoinToken;
-use novacron_protocol::{LogIndex, Name};
 
 /// jemalloc suits the replicated state, whose many small allocations are freed on other threads.
 /// Its options are in `.cargo/config.toml`.
@@ -90,10 +90,8 @@ enum MemberCommand {
         /// Decrypt with this key file instead of prompting for a passphrase
         #[arg(long, value_name = "FILE")]
         key_file: Option<PathBuf>,
-        /// Restore the cluster state as of this Raft log index instead of the backup's last entry;
-        /// `novacron cluster verify` prints the valid range
-        #[arg(long, value_name = "INDEX")]
-        to_index: Option<LogIndex>,
+        #[command(flatten)]
+        options: restore::RestoreOptions,
     },
     /// Run this control-plane member in the foreground
     Run,
@@ -135,8 +133,8 @@ fn execute(config_path: &Path, command: MemberCommand) -> anyhow::Result<()> {
         }
         MemberCommand::SetAddress => set_address(config_path),
         MemberCommand::RecoverAdmin { user } => recover_admin(config_path, &user),
-        MemberCommand::Restore { backup, key_file, to_index } => {
-            restore(config_path, &backup, key_file.as_deref(), to_index)
+        MemberCommand::Restore { backup, key_file, options } => {
+            restore(config_path, &backup, key_file.as_deref(), options)
         }
         MemberCommand::AdminContext => admin_context(config_path),
         MemberCommand::Run => run(config_path),
@@ -230,7 +228,7 @@ fn restore(
     config_path: &Path,
     backup: &Path,
     key_file: Option<&Path>,
-    to: Option<LogIndex>,
+    options: restore::RestoreOptions,
 ) -> anyhow::Result<()> {
     let config = load(config_path)?;
     let input: Box<dyn Read> = match backup.as_os_str() == "-" {
@@ -240,7 +238,7 @@ fn restore(
         ),
     };
     let key = BackupKey::obtain(key_file, KeyPurpose::Decrypt)?;
-    let created = restore::restore(&config, input, &key, to, &Clock::start(), &runtime()?)
+    let created = restore::restore(&config, input, &key, options, &Clock::start(), &runtime()?)
         .context("cannot restore")?;
     println!("cluster  {} ({})", created.about.cluster, created.about.name);
     println!("entry    {} of a backup taken at {}", created.index, created.about.taken_at);

@@ -73,23 +73,36 @@ pub struct RestoreSummary {
     pub missing_images: Vec<String>,
 }
 
-/// Restores `backup` into `config.data_dir`, at log index `to` or at its last entry.
+/// The admin's choices for [`restore`].
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct RestoreOptions {
+    /// Restore the cluster state as of this Raft log index instead of the backup's last entry;
+    /// `novacron cluster verify` prints the valid range
+    #[arg(long, value_name = "INDEX")]
+    pub to_index: Option<LogIndex>,
+    /// Accept a backup that is dated in the future. Check this machine's clock first, because
+    /// hosts may ignore a cluster that is restored at too early a time
+    #[arg(long)]
+    pub trust_clock: bool,
+}
+
+/// Restores `backup` into `config.data_dir`.
 ///
 /// # Errors
-/// If the backup cannot be decrypted or is corrupt, `to` is out of range, or the directory is in
-/// use.
+/// If the backup cannot be decrypted or is corrupt, the index is out of range, or the directory is
+/// in use.
 pub fn restore(
     config: &Config,
     backup: impl Read,
     key: &BackupKey,
-    to: Option<LogIndex>,
+    options: RestoreOptions,
     clock: &Clock,
     runtime: &Runtime,
 ) -> Result<RestoreSummary, RestoreError> {
     let mut archive = Archive::open(novacron_archive::open(backup, key)?)?;
     let about = archive.about().clone();
     let (first, last) = (about.first_index, about.last_index);
-    let index = to.unwrap_or(last);
+    let index = options.to_index.unwrap_or(last);
     if !(first..=last).contains(&index) {
         return Err(RestoreError::Index { wanted: index, first, last });
     }
@@ -114,7 +127,13 @@ pub fn restore(
     let images = complete_images(&state, &blobs, runtime);
     let missing_images = state.images().filter(|image| !images.contains(&image.meta.id));
     let missing_images = missing_images.map(|image| image.meta.name.to_string()).collect();
-    let params = RestoreParams { at, member: new.member.clone(), admin: new.admin.clone(), images };
+    let params = RestoreParams {
+        at,
+        trusts_clock: options.trust_clock,
+        member: new.member.clone(),
+        admin: new.admin.clone(),
+        images,
+    };
     let state = state.restored(&params)?;
     // The new Raft term must exceed every term of the old cluster. A restore advances the log index
     // to a large value computed from the clock, so the same value can serve as the term.

@@ -43,7 +43,7 @@ fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
         MemberSpec { addresses: fixture::addresses(1), key: Digest([21; 32]) },
     );
     let admin = NewUser { id: UserId::from_uuid(id(77)), name: name("restorer"), secret: SECRET };
-    RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
+    RestoreParams { at, trusts_clock: false, member, admin, images: BTreeSet::from([image()]) }
 }
 
 /// Pairs each VM in `set` with the power state that it would report after reaching its desired
@@ -212,6 +212,18 @@ fn a_clock_that_is_behind_the_backup_is_refused() {
     lab.create_vm(1, "web").unwrap();
     let refused = lab.state.clone().restored(&restore_params(&lab.state, LATER_S));
     assert!(refused.unwrap_err().message.contains("clock"));
+}
+
+#[test]
+fn backup_from_a_clock_that_was_ahead_is_restored_at_a_trusted_time() {
+    let mut lab = Fixture::new();
+    lab.now = LATER_S + 400 * 86_400;
+    lab.add_host(1, 8, 8);
+    lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(1), Connectivity::Disconnected)] })
+        .unwrap();
+    let params = RestoreParams { trusts_clock: true, ..restore_params(&lab.state, LATER_S) };
+    let state = lab.state.restored(&params).unwrap();
+    assert_eq!(state.host(host(1)).unwrap().status.connectivity_since, params.at);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use novacron_archive::{BackupKey, BackupWriter, ImageInclusion, check};
 use novacron_controlplane::clock::Clock;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::node::bootstrap;
-use novacron_controlplane::node::restore::restore;
+use novacron_controlplane::node::restore::{RestoreOptions, restore};
 use novacron_controlplane::raft::{LogStore as _, SegmentStore};
 use novacron_controlplane_core::State;
 use novacron_protocol::LogIndex;
@@ -33,7 +33,8 @@ fn restored(archive: &[u8], to: Option<LogIndex>) -> State {
     }))
     .unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    restore(&config, &backup[..], &key, to, &Clock::start(), &runtime).unwrap();
+    let options = RestoreOptions { to_index: to, trust_clock: false };
+    restore(&config, &backup[..], &key, options, &Clock::start(), &runtime).unwrap();
     let mut log = SegmentStore::open(&bootstrap::log_path(&config.data_dir)).unwrap();
     State::from_snapshot(&log.load().unwrap().snapshot.state).unwrap()
 }

@@ -70,6 +70,7 @@ impl DataWorld {
             (bootstrap::first_member(backup.first_member_after(at)), bootstrap::admin());
         match backup.restored(&RestoreParams {
             at,
+            trusts_clock: false,
             member,
             admin,
             images: [bootstrap::image_id()].into(),

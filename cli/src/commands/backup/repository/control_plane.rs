@@ -37,7 +37,7 @@ pub(super) fn fetch(invocation: &Invocation, args: &FetchArgs) -> CliResult {
         .filter(|id| args.backup.as_ref().is_none_or(|wanted| wanted == *id))
         .filter_map(|id| Some((parse_control_plane_id(id)?, id)));
     let hint = "list the backups with `novacron backup offline list`, and pass one to --backup";
-    // A backup from a clock that was ahead cannot be restored before its date.
+    // A backup from a clock that was ahead may be older than all others.
     let newest =
         found.clone().max_by_key(|((cluster, at), _)| (*cluster, *at <= invocation.now, *at));
     let (Some(((first, _), _)), Some(((cluster, at), id))) = (found.min(), newest) else {

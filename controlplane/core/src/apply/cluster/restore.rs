@@ -27,6 +27,8 @@ use crate::state::State;
 #[derive(Debug, Clone)]
 pub struct RestoreParams {
     pub at: Timestamp,
+    /// Whether an admin has confirmed `at`, so that a later time in the backup must be wrong.
+    pub trusts_clock: bool,
     /// The only control-plane member of the restored cluster. Its id must come from
     /// [`State::first_member_after`].
     pub member: NewMember,
@@ -58,20 +60,21 @@ impl State {
     /// The new Raft log starts at a higher index than the old cluster could have reached.
     ///
     /// # Errors
-    /// If the current time is not later than the time of the backup, or the administrator account
-    /// cannot be created.
+    /// If the current time is neither later than the time of the backup nor trusted, or the
+    /// administrator account cannot be created.
     pub fn restored(mut self, params: &RestoreParams) -> Result<Self, Rejection> {
-        let RestoreParams { at, member, admin, images } = params;
-        if *at <= self.clock {
-            let message =
-                "cannot restore: this machine's clock is behind the backup's time; set the clock";
+        let RestoreParams { at, trusts_clock, member, admin, images } = params;
+        if *at <= self.clock && !trusts_clock {
+            let message = "this machine's clock is behind the backup's time; set the clock, or pass \
+                           --trust-clock if the cluster's clock was ahead";
             return Err(Rejection::new(RejectionCode::Invalid, message));
         }
         let from = self.applied;
         self.advance(LogIndex(count_from(*at).max(from.0 + 1)));
         self.recovery_mode = Some(RecoveryMode { state_at: self.clock, ..RecoveryMode::default() });
-        self.clock = *at;
         let mut tx = Transaction::new(&mut self, &Actor::System);
+        tx.correct_time(*at);
+        tx.clock = *at;
         tx.set_only_member(member);
         // A user may have restored and protected one of them since.
         tx.forget_trashed_backups(None);
