@@ -197,3 +197,12 @@ fn vm_does_not_fail_over_while_its_shared_disks_are_restored() {
     end(&mut lab, 1, None);
     assert!(can_fail_over(&lab));
 }
+
+#[test]
+fn edit_cannot_supersede_a_running_restore() {
+    let mut lab = backed_up(cluster());
+    lab.apply(as_new(false)).unwrap();
+    let spec = VmSpec { rpo: "1h".parse().ok(), ..*new_vm(2, "copy").spec };
+    assert!(field(lab.edit(2, spec, 2)).1.contains("being restored"));
+    assert_eq!(result(&lab), "running");
+}
