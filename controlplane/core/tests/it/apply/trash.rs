@@ -1,21 +1,24 @@
 //! Entries follow their hosts, expire by measured time, and are restored exactly once.
 
 use novacron_controlplane_core::command::{
-    BackupCommand, HostCommand, NewVm, OperationCommand, StartPolicy, TrashCommand, VmAction,
+    BackupCommand, HostCommand, ImageCommand, NewVm, OperationCommand, StartPolicy, TrashCommand,
+    VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_protocol::backup::catalog::BackupState;
+use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::storage::trash::{
     TrashKind, TrashListing, TrashPart, TrashUse, TrashedDisk,
 };
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, DiskOrigin, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::{DesiredSet, ObservedVm};
-use novacron_protocol::{ByteCount, Generation, Millis, ObjectId};
+use novacron_protocol::{ByteCount, Digest, Generation, ImageId, Millis, ObjectId, VolumeId};
 
 use super::backups::{cluster, object};
 use super::restores::backed_up;
-use crate::fixture::{Fixture, host, name, new_vm, operation, vm};
+use crate::fixture::{Fixture, field, host, id, name, new_image, new_vm, operation, vm};
 
 const DAY: Millis = Millis(86_400_000);
 const DELETION: u128 = 70;
@@ -54,6 +57,36 @@ fn deleted() -> Fixture {
     list(&mut lab, 1, &[part(TrashKind::Vm)]);
     lab.report(1, VmState::Absent, "").unwrap();
     lab
+}
+
+/// Deletes a VM but keeps its root disk of 1 GiB as a volume, which then grows to 5 GiB.
+fn deleted_with_kept_root() -> (Fixture, VolumeId) {
+    let (mut lab, mut image, mut new) = (Fixture::new(), new_image(), new_vm(1, "db"));
+    let (volume, size) = (VolumeId::from_uuid(id(60)), ByteCount::gib(1));
+    lab.add_host(1, 8, 8);
+    (image.name, image.operation) = (name("disk"), operation(501));
+    image.boot.image = ImageId(Digest([7; 32]));
+    (image.boot.files[0].role, image.boot.files[0].virtual_size) = (FileRole::RawDisk, size);
+    new.spec.image = Some(image.boot.image);
+    lab.apply(ImageCommand::Import(image)).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true, purge: false }, DELETION).unwrap();
+    let disks = vec![TrashedDisk { name: None, size, volume: Some(volume) }];
+    list(&mut lab, 1, &[TrashPart { disks, ..part(TrashKind::Vm) }]);
+    lab.report(1, VmState::Absent, "").unwrap();
+
+    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    let size = ByteCount::gib(5);
+    inventory.volumes =
+        vec![Volume { id: volume, name: name("db-root"), size, pool: None, project: None }];
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    (lab, volume)
+}
+
+fn restore_in_place(lab: &mut Fixture) -> ApplyResult {
+    let (start, operation) = (StartPolicy::LeaveStopped, operation(71));
+    lab.apply(TrashCommand::RestoreInPlace { entry: entry(), start, operation })
 }
 
 fn undelete(lab: &mut Fixture) -> ApplyResult {
@@ -155,4 +188,48 @@ fn deleted_backup_leaves_its_repository_only_after_it_has_expired() {
     assert!(lab.state.backup(backup).is_none());
     lab.apply(TrashCommand::Age(Millis(8 * DAY.0))).unwrap();
     assert_eq!(lab.state.backup(backup).unwrap().state(), BackupState::Deleting);
+}
+
+#[test]
+fn restored_vm_is_charged_for_the_current_size_of_its_kept_root_volume() {
+    let (mut lab, _) = deleted_with_kept_root();
+    undelete(&mut lab).unwrap();
+    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    inventory.volumes.clear();
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    let usage = lab.state.quota_usage(lab.state.project("default").unwrap());
+    assert_eq!(usage.disk, ByteCount::gib(5));
+}
+
+#[test]
+fn vm_claims_its_kept_root_volume_while_it_is_restored() {
+    let (mut lab, volume) = deleted_with_kept_root();
+    assert!(lab.state.volume_user(volume).is_none());
+    undelete(&mut lab).unwrap();
+    let (description, deleted) = (String::new(), Some(volume));
+    let change = HostCommand::RecordVolume { host: host(1), description, deleted, reserved: None };
+    assert!(field(lab.apply(change)).1.contains("has claimed volume db-root"));
+}
+
+#[test]
+fn restore_in_place_does_not_replace_a_later_disk_with_the_same_name() {
+    let (mut lab, mut spec) = (cluster(), *new_vm(1, "db").spec);
+    list(&mut lab, 1, &[part(TrashKind::ReplacedDisks)]);
+    lab.now += 1;
+    spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+    // The disk gets the id of this operation, which begins with the time as a UUIDv7 does.
+    let attachment = u128::from(lab.clock().0) << 80;
+    lab.edit(1, spec, attachment).unwrap();
+    lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
+    lab.report(1, VmState::Stopped, "").unwrap();
+    assert!(field(restore_in_place(&mut lab)).1.contains("another disk has taken the name"));
+}
+
+#[test]
+fn purging_a_vm_that_is_being_restored_purges_its_entry() {
+    let mut lab = deleted();
+    undelete(&mut lab).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: true }, 72).unwrap();
+    lab.report(1, VmState::Absent, "").unwrap();
+    assert_eq!(desired(&lab, 1).purges, [entry()]);
 }
