@@ -341,3 +341,30 @@ fn repository_is_verified_weekly_also_after_a_clock_was_ahead() {
     lab.apply(finish(1)).unwrap();
     assert_eq!([9, 406, 407].map(|day| due(&lab, day).is_some()), [true, false, true]);
 }
+
+#[test]
+fn protection_of_a_complete_backup_is_pending_until_its_repository_has_it() {
+    let (mut lab, backup, repository) = (cluster(), object(1), object(LOCAL));
+    let unsaved =
+        |lab: &Fixture| [LOCAL, OFFSITE].map(|n| lab.state.unsaved_protections(object(n)).count());
+    start(&mut lab, 1).unwrap();
+    let request = jobs(&lab, 1).remove(0);
+    report(&mut lab, 1, &request, true).unwrap();
+    assert_eq!(unsaved(&lab), [0, 0]);
+    lab.apply(BackupCommand::SetProtected { backup, protected: true }).unwrap();
+    assert_eq!(unsaved(&lab), [1, 0]);
+    let changes = vec![CatalogChange::ProtectionSaved { backup }];
+    lab.apply(RepositoryCommand::Record { repository, changes }).unwrap();
+    assert_eq!(unsaved(&lab), [0, 0]);
+}
+
+#[test]
+fn backup_that_a_scan_finds_keeps_its_protection_and_is_checked_for_damage() {
+    let (mut lab, repository) = (cluster(), object(LOCAL));
+    let request = scheduled(&mut lab, LOCAL);
+    let (manifest, metadata) = (request.manifest, Box::new(metadata(&request)));
+    let changes = vec![CatalogChange::Found { manifest, metadata, protected: true }];
+    lab.apply(RepositoryCommand::Record { repository, changes }).unwrap();
+    assert!(lab.state.backup(manifest).unwrap().spec.protected);
+    assert!(lab.state.repository(repository).unwrap().status.suspected_in.is_some());
+}
