@@ -18,12 +18,15 @@ use novacron_protocol::storage::missing::DiskSource::{self, Backup, Empty, Repli
 use novacron_protocol::storage::replica::{
     ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
 };
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, DiskOrigin, DiskRetention, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
-use novacron_protocol::{ByteCount, Generation, Millis};
+use novacron_protocol::{ByteCount, Generation, Millis, VolumeId};
 
 use super::backups::{LOCAL, cluster, metadata, scheduled, start};
-use crate::fixture::{Fixture, field, host, name, new_vm, operation, redemption, vm};
+use crate::fixture::{
+    Fixture, event_lines, field, host, id, name, new_vm, operation, redemption, vm,
+};
 
 const BOTH: &[&str] = &["system", "data"];
 
@@ -264,4 +267,22 @@ fn disk_that_the_replica_lacks_comes_from_the_backup() {
     }
     recover(&mut lab, Backup).unwrap();
     assert_eq!(end_restore(&mut lab, None), ["data"]);
+}
+
+#[test]
+fn volume_is_reported_as_lost_only_if_its_host_returns_without_it() {
+    for (connectivity, is_lost) in
+        [(Connectivity::Connected, false), (Connectivity::Disconnected, true)]
+    {
+        let mut lab = cluster();
+        let empty = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+        let (id, size) = (VolumeId::from_uuid(id(60)), ByteCount::gib(1));
+        let mut inventory = empty.clone();
+        inventory.volumes.push(Volume { id, name: name("logs"), size, pool: None, project: None });
+        lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+        lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(1), connectivity)] }).unwrap();
+        lab.apply(HostCommand::SetInventory { host: host(1), inventory: empty }).unwrap();
+        let events = event_lines(&lab.state);
+        assert_eq!(events.contains("volume logs is no longer on host h1"), is_lost, "{events}");
+    }
 }
