@@ -112,7 +112,7 @@ impl Transaction<'_> {
         let manifest = vm_manifest(new.id, self.target_project(), &new.name, &spec);
         self.require_project(&manifest.project)?;
         self.resources.vms.check_new(&manifest)?;
-        if let Some(pool) = self.pools().find(|pool| pool.status.removals.contains_key(&new.id)) {
+        if let Some(pool) = self.pool_removing(new.id) {
             return Err(conflict!(
                 "cannot create VM {}: a deleted VM with its id is still being removed from {pool}; \
                  try again later",
@@ -371,7 +371,10 @@ impl Transaction<'_> {
         if let Some(host_id) = vm.status.host {
             self.leave_host(host_id, vm.usage());
         }
-        self.end_operation_on(OperationSubject::Vm(id), OperationStatus::Done);
+        // In a shared pool, a restored volume exists only after the pool's manager has made it.
+        if !self.is_becoming_volume(&vm) || self.pool_removing(id).is_none() {
+            self.end_operation_on(OperationSubject::Vm(id), OperationStatus::Done);
+        }
         let message = format!("{vm} deleted");
         let project = Some(vm.meta.project.clone());
         self.emit_in(project, EventKind::Deleted(ResourceKind::Vm), ResourceId::Vm(id), message);

@@ -6,7 +6,7 @@
 use novacron_protocol::limits::{DISK_REMOVALS_MAX, VMS_MAX};
 use novacron_protocol::storage::pool::{DesiredPool, PoolHealth, PoolState};
 use novacron_protocol::storage::volume::Volume;
-use novacron_protocol::{ByteCount, Name, ObjectId, VolumeId};
+use novacron_protocol::{ByteCount, Name, ObjectId, VmId, VolumeId};
 
 use super::State;
 use crate::outcome::{Rejection, RejectionCode};
@@ -16,6 +16,11 @@ use crate::resources::vm::Vm;
 use crate::store::DEFAULT_PROJECT;
 
 impl State {
+    /// Finds a shared pool whose manager has yet to remove the disks of the deleted `vm`.
+    pub(crate) fn pool_removing(&self, vm: VmId) -> Option<&StoragePool> {
+        self.pools().find(|pool| pool.status.removals.contains_key(&vm))
+    }
+
     pub fn pools(&self) -> impl Iterator<Item = &StoragePool> {
         self.resources.pools.iter()
     }

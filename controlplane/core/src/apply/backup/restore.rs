@@ -121,6 +121,13 @@ impl State {
             .then(|| restore_of(backup, id, RestorePurpose::Recovery))
     }
 
+    /// Whether `vm` is being deleted as the last step of restoring a volume; see `leave_as_volume`.
+    pub(crate) fn is_becoming_volume(&self, vm: &Vm) -> bool {
+        let id = vm.meta.id;
+        vm.volumes().any(|volume| volume.as_uuid() == id.as_uuid())
+            && self.open_operation_of(id).is_some_and(|it| it.spec.kind == OperationKind::RestoreVm)
+    }
+
     fn source_of(&self, restore: &DesiredRestore) -> Option<&Backup> {
         self.backup_at(restore.repository, restore.manifest)
     }

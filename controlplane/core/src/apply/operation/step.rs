@@ -119,6 +119,10 @@ impl State {
             return Some(step("queued", format!("{kind} {id} must end first")));
         }
         Some(match operation.spec.subject {
+            OperationSubject::Vm(vm) if self.vm(vm).is_none() => {
+                let pool = self.pool_removing(vm)?;
+                step("waiting", format!("the manager of {pool} has not listed the volume yet"))
+            }
             OperationSubject::Vm(vm) => self.vm_step(operation.spec.kind, self.vm(vm)?),
             OperationSubject::Backup(backup) => {
                 let is_copy = operation.spec.kind == OperationKind::CreateBackup;

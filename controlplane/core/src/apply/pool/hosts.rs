@@ -12,6 +12,7 @@ use crate::apply::transaction::Transaction;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostKey, HostPool};
+use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::resources::pool::StoragePool;
 use crate::resources::trash::TrashPlace;
 
@@ -120,14 +121,14 @@ impl Transaction<'_> {
             if !pool.is_shared() || host.pool_health(&name) != Some(PoolHealth::Ready) {
                 continue;
             }
-            let mut status = pool.status.clone();
+            let (mut status, mut removed) = (pool.status.clone(), Vec::new());
             let volumes = || inventory.volumes.iter().filter(|it| it.pool.as_ref() == Some(&name));
             status.announced.retain(|(by, it)| *by != id || volumes().any(|own| own.id == it.id));
             if status.manager == Some(id) && report.space.is_some() {
                 (status.space, status.listed) = (report.space, volumes().cloned().collect());
                 status.announced.retain(|(_, it)| volumes().all(|listed| listed.id != it.id));
                 for vm in &report.removed {
-                    status.removals.remove(vm);
+                    removed.extend(status.removals.remove(vm).map(|_| *vm));
                 }
             } else {
                 let is_new = |new: &&Volume| {
@@ -141,6 +142,12 @@ impl Transaction<'_> {
             let has_removed = status.removals.len() < pool.status.removals.len();
             if status != pool.status {
                 self.update_pool(report.id, |stored| *stored = status);
+            }
+            // The restore of a volume is the only operation that outlives its VM.
+            for vm in removed {
+                if self.vm(vm).is_none() {
+                    self.end_operation_on(OperationSubject::Vm(vm), OperationStatus::Done);
+                }
             }
             if report.locks == LockSupport::Working {
                 self.confirm_manager_locks(&name);

@@ -141,7 +141,9 @@ impl Transaction<'_> {
         let awaits_peer = report.state == VmState::Absent
             && !self.is_from_0_2
             && vm.status.migration.as_ref().is_some_and(|it| self.is_connected(it.peer));
-        let result = result.filter(|_| !awaits_peer);
+        // `purge_vm` decides when the restore of a volume ends.
+        let leaves_volume = report.state == VmState::Absent && self.is_becoming_volume(vm);
+        let result = result.filter(|_| !awaits_peer && !leaves_volume);
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
         let has_arrived_stopped = phase == Some(Phase::Switchover)
             && vm.has_stopped_while_paused(report.state)

@@ -3,7 +3,7 @@
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{
     BackupCommand, BootTestRequest, CatalogChange, HostCommand, OperationCommand,
-    RepositoryCommand, VmAction, VmCommand,
+    RepositoryCommand, StartPolicy, VmAction, VmCommand,
 };
 use novacron_controlplane_core::resources::vm::StoredVmStatus;
 use novacron_protocol::ByteCount;
@@ -12,7 +12,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{DataDisk, HaPolicy, StopMode, TargetState, VmSpec, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 
-use super::backups::{LOCAL, cluster, jobs, object, report, scheduled, start};
+use super::backups::{LOCAL, cluster, jobs, metadata, object, report, scheduled, start};
 use super::disk_moves::can_fail_over;
 use crate::fixture::{Fixture, field, host, name, new_vm, operation, vm};
 
@@ -205,4 +205,30 @@ fn edit_cannot_supersede_a_running_restore() {
     let spec = VmSpec { rpo: "1h".parse().ok(), ..*new_vm(2, "copy").spec };
     assert!(field(lab.edit(2, spec, 2)).1.contains("being restored"));
     assert_eq!(result(&lab), "running");
+}
+
+#[test]
+fn restore_of_a_volume_into_a_shared_pool_waits_for_the_manager() {
+    for (pool, expected) in [(None, "done"), (Some(name("nfs")), "running")] {
+        let mut lab = cluster();
+        lab.add_shared_pool("nfs");
+        let mut request = scheduled(&mut lab, LOCAL);
+        (request.origin.vm, request.origin.is_volume) = (vm(60), true);
+        let (backup, metadata) = (request.manifest, Box::new(metadata(&request)));
+        let changes = vec![CatalogChange::Found { manifest: backup, metadata, protected: false }];
+        lab.apply(RepositoryCommand::Record { repository: object(LOCAL), changes }).unwrap();
+
+        let mut new = new_vm(2, "logs");
+        (new.start, new.operation) = (StartPolicy::LeaveStopped, operation(RESTORE));
+        new.spec.disks =
+            vec![DataDisk { pool, ..DataDisk::new(name("volume"), ByteCount::gib(1)) }];
+        let restore = VmCommand::RestoreAsNew { backup, vm: new, host: Some(host(2)), live: false };
+        lab.apply(restore).unwrap();
+        end(&mut lab, 2, None);
+        lab.report(2, VmState::Absent, "").unwrap();
+        assert!(lab.state.vm(vm(2)).is_none());
+        assert_eq!(result(&lab), expected);
+        lab.report_pool(host(1), "nfs", |it, _| it.removed = vec![vm(2)]);
+        assert_eq!(result(&lab), "done");
+    }
 }
