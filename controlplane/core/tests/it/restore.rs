@@ -301,6 +301,20 @@ fn one_shot_action_numbers_are_not_reused_after_a_restore() {
 }
 
 #[test]
+fn host_that_was_removed_after_the_backup_can_be_removed_again_before_it_gets_anything() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    let held = lab.state.desired_set(host(1)).unwrap();
+    let mut after = in_recovery_mode(&lab.state);
+    resync(&mut after, 1, &held);
+    assert_eq!(after.state.desired_set(host(1)), None);
+    let inventory = after.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    after.apply(Command::delete::<HostSpec>(host(1), None)).unwrap();
+    after.apply(ClusterCommand::AcceptRestore { force: false }).unwrap();
+    after.apply(HostCommand::Adopt { host: host(1), inventory }).unwrap_err();
+}
+
+#[test]
 fn host_that_joined_after_the_backup_reregisters_unless_removed() {
     let mut lab = Fixture::new();
     let backup = lab.state.clone();

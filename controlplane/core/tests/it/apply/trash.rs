@@ -126,6 +126,21 @@ fn entry_that_is_being_restored_is_neither_purged_nor_restored_again() {
 }
 
 #[test]
+fn deletion_that_times_out_says_that_it_still_takes_effect() {
+    for purge in [false, true] {
+        let mut lab = cluster();
+        delete(&mut lab, purge);
+        lab.now += 86_400;
+        lab.apply(OperationCommand::Expire { operations: vec![operation(DELETION)] }).unwrap();
+        let result =
+            format!("{:?}", lab.state.operation(operation(DELETION)).unwrap().status.state);
+        assert!(result.contains("the host will still delete the VM"), "{result}");
+        assert_eq!(result.contains("novacron trash restore"), !purge, "{result}");
+        assert_eq!(desired(&lab, 1).vms[0].target, TargetState::Absent);
+    }
+}
+
+#[test]
 fn deletion_can_be_cancelled_unless_it_purges() {
     for purge in [false, true] {
         let mut lab = cluster();
