@@ -43,30 +43,30 @@ impl State {
 
 impl Transaction<'_> {
     /// Takes back a deletion, whether or not the host has carried it out. A guest that has not been
-    /// reported as stopped keeps running.
+    /// reported as stopped keeps running, or stays paused unless `start` asks for it to run.
     pub(crate) fn undo_deletion(&mut self, id: VmId, start: StartPolicy) {
         let Some((vm, entry)) = self.vm(id).and_then(|vm| Some((vm, vm.status.trash?))) else {
             return;
         };
-        let is_up = vm
-            .status
-            .seen
-            .as_ref()
-            .is_some_and(|it| matches!(it.state, VmState::Running | VmState::Paused));
+        let reported = match vm.status.seen.as_ref().map(|seen| seen.state) {
+            Some(VmState::Running) => Some(TargetState::Running),
+            Some(VmState::Paused) => Some(TargetState::Paused),
+            _ => None,
+        };
         let deletion = self.operation(OperationId::from_uuid(entry.as_uuid()));
         let before = deletion.and_then(|deletion| deletion.spec.previous_target);
-        let is_up = is_up && before != Some(TargetState::Stopped);
+        let before = before.filter(|before| *before != TargetState::Absent);
+        let target = match (start, reported) {
+            (StartPolicy::LeaveStopped, Some(reported)) => before.unwrap_or(reported),
+            _ => start.target(),
+        };
         let message = format!("the deletion of {vm} was taken back");
         self.update_vm(id, |status| {
             (status.trash, status.keeps_disks) = (None, false);
             status.origin = DiskOrigin::Trash(entry, TrashUse::Undelete);
         });
         self.emit(EventKind::TrashRestored, ResourceId::Vm(id), message);
-        self.retarget(
-            id,
-            if is_up { TargetState::Running } else { start.target() },
-            StopMode::Graceful,
-        );
+        self.retarget(id, target, StopMode::Graceful);
     }
 
     pub(super) fn restore_trashed_vm(&mut self, entry: ObjectId, new: &NewVm) -> ApplyResult {

@@ -2,7 +2,7 @@
 //! succeeded or failed.
 
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{TargetState, VmState};
+use novacron_protocol::vm::{StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
@@ -126,6 +126,10 @@ impl Transaction<'_> {
             !vm.is_transferring() && status.disk_move.is_none() && status.cluster_move.is_none()
         };
         let Some(vm) = self.vm(report.id).filter(is_at_rest) else { return };
+        // The host had stopped the paused guest before it learned that the deletion was taken back.
+        if vm.trash_source().is_some() && vm.has_stopped_while_paused(report.state) {
+            return self.retarget(report.id, TargetState::Stopped, StopMode::Graceful);
+        }
         // An agent defines the domain after it has taken the disks from the trash.
         if vm.trash_source().is_some()
             && report.state == VmState::Stopped

@@ -248,3 +248,30 @@ fn purging_a_vm_that_is_being_restored_purges_its_entry() {
     lab.report(1, VmState::Absent, "").unwrap();
     assert_eq!(desired(&lab, 1).purges, [entry()]);
 }
+
+#[test]
+fn taking_a_deletion_back_does_not_resume_a_paused_guest() {
+    let outcomes =
+        [(VmState::Paused, TargetState::Paused), (VmState::Stopped, TargetState::Stopped)];
+    for cancels in [false, true] {
+        for (state, target) in outcomes {
+            let mut lab = cluster();
+            lab.act(1, VmAction::Pause, 2).unwrap();
+            lab.report(1, VmState::Paused, "").unwrap();
+            delete(&mut lab, false);
+            if cancels {
+                lab.apply(OperationCommand::Cancel { operation: operation(DELETION) }).unwrap();
+            } else {
+                restore_in_place(&mut lab).unwrap();
+            }
+            assert_eq!(desired(&lab, 1).vms[0].target, TargetState::Paused);
+            // A host that has already stopped the guest gets a new target, and reports again.
+            for _ in 0..2 {
+                lab.report(1, state, "").unwrap();
+            }
+            let restored = desired(&lab, 1).vms.remove(0);
+            assert_eq!((restored.target, restored.origin), (target, DiskOrigin::Image));
+            assert!(lab.state.open_operation_of(vm(1)).is_none());
+        }
+    }
+}
