@@ -171,6 +171,9 @@ impl Transaction<'_> {
             entry.is_purging = !entry.is_kept();
         }
         self.put_entry(entry);
+        if let Some(vm) = part.vm.filter(|_| part.kind == TrashKind::OldCopy) {
+            self.avoid_damaged_backup(vm);
+        }
     }
 
     fn entry_for(&mut self, part: &TrashPart) -> TrashEntry {

@@ -48,7 +48,7 @@ pub struct TrashEntry {
     pub name: Name,
     pub project: Name,
     pub vm: Option<VmId>,
-    /// When the control plane learned of the entry. For display only.
+    /// When the control plane learned of the entry. It does not decide the expiry.
     pub since: Timestamp,
     /// The trash's age from which the entry's retention counts.
     pub(crate) age: Millis,

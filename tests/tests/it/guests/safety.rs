@@ -279,3 +279,40 @@ pub(crate) fn ensure_rejected(result: Result<String>, reason: &str) -> Result<()
     ensure!(error.contains(reason), "{error}");
     Ok(())
 }
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn vm_with_only_a_damaged_backup_goes_back_to_its_returning_host() -> Result<()> {
+        let plan = Plan { name: "return".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+        testing::with_lab(plan, CpuLoad::Low, |lab| {
+            let (fleet, repository) = (lab.fleet(), lab.add_repository()?);
+            fleet.import_disk("sector", &lab.guest)?;
+            fleet
+                .cli
+                .run_line("vm create db --image sector --memory 64MiB --stopped --ha=restore")?;
+            fleet.cli.run_line("vm disk attach db data --size 1MiB")?;
+            fleet.cli.run_line("backup create db")?;
+            let damage = ["-path", "*/packs/*", "-type", "f", "-exec", "shred", "-xn1", "{}", "+"];
+            process::output(Command::new("find").arg(&repository).args(damage))?;
+            let vm = fleet.vm("db")?;
+            let from = vm.host.clone().context("VM has no host")?.name.to_string();
+            let host =
+                lab.hosts.iter().find(|host| host.name() == from).context("find its host")?;
+            let disk = host.vm_dir(&vm.meta.id.to_string()).join("data-data.qcow2");
+            qemu_io("write", &disk)?;
+            fleet.cli.run_line("vm start db")?;
+
+            lab.network.cut(host.number)?;
+            wait::for_true("the failover", LIMIT, || Ok(fleet.vm("db")?.host != vm.host))?;
+            lab.network.heal(host.number)?;
+            wait::for_true("the VM to run on its former host", LIMIT, || {
+                let now = fleet.vm("db")?;
+                Ok(now.state == VmStatus::Running && now.host == vm.host)
+            })?;
+            fleet.cli.run_line("vm stop db --force")?;
+            qemu_io("read", &disk)
+        })
+    }
+}

@@ -396,7 +396,10 @@ impl Transaction<'_> {
         let Some(restore) = self.active_restore(report.id) else { return false };
         if report.restore.as_ref().is_some_and(|seen| seen.error.is_some()) {
             self.suspect_damage(restore.repository);
-            self.avoid_damaged_backup(report.id);
+            // The report is then about a restore that the VM no longer has.
+            if self.avoid_damaged_backup(report.id).is_some() {
+                return true;
+            }
         }
         let is_test = matches!(restore.purpose, RestorePurpose::BootTest(_));
         let error = match report.restore.as_deref() {
@@ -411,7 +414,7 @@ impl Transaction<'_> {
         true
     }
 
-    /// Gives a VM's failover the next best backup, if its host has failed to read a damaged one.
+    /// Gives a VM's failover the next best copy, if its host has failed to read a damaged backup.
     pub(crate) fn avoid_damaged_backup(&mut self, id: VmId) -> Option<()> {
         let (vm, restore) =
             self.vm(id).zip(self.active_restore(id)).filter(|_| !self.is_from_0_2)?;
@@ -420,7 +423,13 @@ impl Transaction<'_> {
         let damaged = self.source_of(&restore).filter(|it| {
             it.state() == BackupState::Damaged && it.meta.id.as_uuid() == restore.id.as_uuid()
         })?;
-        let next = self.restore_of_latest(vm)?;
+        let (damaged, next, vm) = (damaged.to_string(), self.restore_of_latest(vm), vm.to_string());
+        if self.return_to_old_copy(id).is_some() {
+            let message = format!("{vm}: {damaged} is damaged, so it returns to its former host");
+            self.emit(EventKind::VmRestoreFailed, ResourceId::Vm(id), message);
+            return Some(());
+        }
+        let next = next?;
         let message =
             format!("{vm}: {damaged} is damaged, so {} is restored", self.source_of(&next)?);
         self.update_vm(id, |status| status.restore = Some(next));

@@ -274,6 +274,7 @@ impl Transaction<'_> {
             self.update_host(id, |status| status.leftovers.retain(|it| it.id != report.id));
             self.vacated.push(id);
             self.touch_host(id);
+            self.avoid_damaged_backup(report.id);
         }
         true
     }

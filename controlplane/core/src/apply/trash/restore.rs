@@ -1,6 +1,6 @@
 //! Makes VMs from trash entries, gives entries back to their VMs, and takes deletions back.
 
-use novacron_protocol::storage::trash::{TrashKind, TrashUse};
+use novacron_protocol::storage::trash::{TrashKind, TrashUse, derived_id};
 use novacron_protocol::vm::{DiskOrigin, StopMode, TargetState, VmState};
 use novacron_protocol::{HostId, ObjectId, OperationId, VmId};
 
@@ -176,6 +176,26 @@ impl Transaction<'_> {
             "is restored from the trash in place",
         );
         Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Takes back the latest failover of a VM, if its former host has returned with the disks and can
+    /// run it.
+    pub(crate) fn return_to_old_copy(&mut self, id: VmId) -> Option<()> {
+        let status = &self.vm(id)?.status;
+        let former = self.host(*status.former_hosts.last()?).filter(|it| !it.has_leftover(id))?;
+        // The epoch is the time of the failover. An entry from before it has outdated disks.
+        let entry = self.trash.entries().find(|it| {
+            (it.kind, it.vm, it.host()) == (TrashKind::OldCopy, Some(id), Some(former.meta.id))
+                && it.since.0 >= status.epoch
+        })?;
+        let start = match status.target {
+            TargetState::Running => StartPolicy::Start,
+            _ => StartPolicy::LeaveStopped,
+        };
+        let operation = derived_id(entry.id.as_uuid(), &self.applied.0.to_le_bytes());
+        self.restore_trash_in_place(entry.id, start, OperationId::from_uuid(operation))
+            .ok()
+            .map(drop)
     }
 
     /// Returns the VM of `entry`, if the entry can take the place of its current files now.
