@@ -36,7 +36,7 @@ RULES = {
         r"/ends_at: must be after|/repeat_days: must be longer|when (the )?`\w+` (field )?is set",
         r"a service account cannot have|for the action |a reboot takes no|or ask for a reboot",
         r"applies only to (Ceph|shared pools)|is required for (Ceph|S3)|/path: must be an absolute path$",
-        r"/forwards: must be empty|must not be empty with NAT|/subnets/\d+/\S+: must be (in|an address of) ",
+        r"/forwards: must be empty|must not be (empty|set) with NAT|/subnets/\d+/\S+: must be (in|an address of) ",
         r"/target: (the URL must|a mail password|cannot use the mail)|/slot: must be 0 to [36],",
     ],
     "compares the entries of a list, or limits their total": [
