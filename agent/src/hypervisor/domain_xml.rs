@@ -401,7 +401,7 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
         DiskKind::Seed => {
             xml.empty("driver", &[("name", "qemu"), ("type", "raw")]);
             xml.empty("readonly", &[]);
-            disk.pci_slot.or(Some(pci::last_slot(spec)))
+            disk.pci_slot.or(Some(pci::seed_slot(spec)))
         }
     };
     source::render(xml, &disk.location, disk.is_shared);

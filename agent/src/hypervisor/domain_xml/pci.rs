@@ -6,7 +6,7 @@
 //! where they leave the root ports free for hot-plug.
 
 use novacron_protocol::limits::PCI_SLOT_MAX;
-use novacron_protocol::vm::Chipset;
+use novacron_protocol::vm::{Chipset, HardwareVersion};
 
 use crate::hypervisor::domain::DomainSpec;
 use crate::hypervisor::xml::XmlWriter;
@@ -86,12 +86,24 @@ impl PciAddress {
     }
 }
 
-/// Returns the domain's last `pci_slot`. It holds a cloud-init seed without a position, so that
-/// Linux enumerates the seed after the VM's own disks.
-pub(super) fn last_slot(spec: &DomainSpec) -> u8 {
+fn last_used_slot(spec: &DomainSpec) -> u8 {
     let disks = spec.disks.iter().filter_map(|disk| disk.pci_slot);
-    let used = disks.chain(spec.nics.iter().filter_map(|nic| nic.pci_slot)).max();
-    (used.unwrap_or_default() + SPARE_PORTS).min(PCI_SLOT_MAX) + 1
+    disks.chain(spec.nics.iter().filter_map(|nic| nic.pci_slot)).max().unwrap_or_default()
+}
+
+/// Returns the domain's last `pci_slot`, which leaves room for the cloud-init seed and for hot-plug.
+pub(super) fn last_slot(spec: &DomainSpec) -> u8 {
+    (last_used_slot(spec) + SPARE_PORTS).min(PCI_SLOT_MAX) + 1
+}
+
+/// Returns the `pci_slot` of a seed that is not pinned, which follows the VM's own disks. Hot-plugged
+/// disks come after it, so that their names do not depend on whether Linux has booted yet.
+pub(super) fn seed_slot(spec: &DomainSpec) -> u8 {
+    if spec.hardware_version >= HardwareVersion::V2 {
+        last_used_slot(spec) + 1
+    } else {
+        last_slot(spec)
+    }
 }
 
 /// Renders the passed-through devices, each behind its own root port after [`last_slot`].

@@ -73,21 +73,22 @@ mod integrations {
             run(lab, &format!("{CREATE}; vm disk attach db data --size 8MiB"))?;
             let id = lab.fleet().vm("db")?.meta.id;
             write(lab, "vda", "first")?;
-            write(lab, "vdb", "local")?;
+            // A hot-plugged disk follows the cloud-init seed.
+            write(lab, "vdc", "local")?;
             run(lab, "vm snapshot create db mixed")?;
             write(lab, "vda", "second")?;
-            write(lab, "vdb", "changed")?;
+            write(lab, "vdc", "changed")?;
             run(lab, "vm migrate db")?;
             expect(lab, "vda", "second")?;
-            expect(lab, "vdb", "changed")?;
+            expect(lab, "vdc", "changed")?;
             run(lab, "vm snapshot revert db mixed; vm start db; vm snapshot delete db mixed")?;
             expect(lab, "vda", "first")?;
-            expect(lab, "vdb", "local")?;
+            expect(lab, "vdc", "local")?;
             ensure!(ceph.shell(&format!("rbd snap ls vms/novacron.{id}.disk.raw"))?.is_empty());
 
             run(lab, "vm migrate db --pool ceph")?;
-            expect(lab, "vdb", "local")?;
-            write(lab, "vdb", "moved")?;
+            expect(lab, "vdc", "local")?;
+            write(lab, "vdc", "moved")?;
             let stored = format!("rbd export vms/novacron.{id}.data-data.raw - | head -c 5");
             ensure!(ceph.shell(&stored)? == "moved");
             let file = lab.dir().join("root.qcow2").display().to_string();
@@ -97,7 +98,7 @@ mod integrations {
             lab.add_shared_pool("files")?;
             run(lab, "vm stop db --force; vm migrate db; vm start db; vm migrate db --pool files")?;
             expect(lab, "vda", "first")?;
-            expect(lab, "vdb", "moved")?;
+            expect(lab, "vdc", "moved")?;
             wait::for_true("the old images to be deleted", LIMIT, || {
                 Ok(!ceph.shell("rbd ls vms")?.contains(&id.to_string()))
             })

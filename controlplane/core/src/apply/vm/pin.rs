@@ -53,16 +53,11 @@ impl Transaction<'_> {
         Ok(Outcome::Stored(ResourceId::Vm(id)))
     }
 
-    /// Returns the PCI position that the cloud-init seed of `vm` keeps after an edit to `spec`. Linux
+    /// Returns the PCI position of the cloud-init seed of `vm`, if new devices must avoid it. Linux
     /// names a hot-plugged disk after the seed, and must find that order again at its next boot.
-    pub(super) fn seed_slot_after_edit(&self, vm: &Vm, spec: &VmSpec) -> Option<u8> {
-        let is_live =
-            vm.status.target != TargetState::Stopped && spec.disks.len() != vm.spec.disks.len();
-        let disks = vm.spec.disks.iter().map(|it| it.pci_slot).chain([vm.spec.root.pci_slot]);
-        let used = disks.chain(vm.spec.networks.iter().map(|it| it.pci_slot)).flatten().max();
-        let next = (is_live && vm.status.pin.is_some() && !self.is_from_0_2)
-            .then(|| used.unwrap_or(0) + 1);
-        seed_pci_slot(vm).or(next)
+    pub(super) fn reserved_seed_slot(&self, vm: &Vm) -> Option<u8> {
+        let is_live = vm.status.target != TargetState::Stopped && vm.status.pin.is_some();
+        seed_pci_slot(vm).or((is_live && !self.is_from_0_2).then(|| last_pci_slot(&vm.spec) + 1))
     }
 
     /// Updates the parts of a VM's pin whose spec fields were edited. Rejects an edit that asks for
@@ -91,6 +86,19 @@ impl Transaction<'_> {
         set_pin(edited, pin.map(|pin| with_hardware_of(before, pin)));
         Ok(())
     }
+}
+
+/// Pins the seed at `slot` if an edit would otherwise move it.
+pub(super) fn pin_seed(before: &Vm, edited: &mut Vm, slot: Option<u8>) {
+    let moves = last_pci_slot(&before.spec) != last_pci_slot(&edited.spec);
+    if let Some(pin) = &mut edited.status.pin {
+        pin.seed_pci_slot = seed_pci_slot(before).or(slot.filter(|_| moves));
+    }
+}
+
+fn last_pci_slot(spec: &VmSpec) -> u8 {
+    let disks = spec.disks.iter().map(|it| it.pci_slot).chain([spec.root.pci_slot]);
+    disks.chain(spec.networks.iter().map(|it| it.pci_slot)).flatten().max().unwrap_or(0)
 }
 
 fn seed_pci_slot(vm: &Vm) -> Option<u8> {

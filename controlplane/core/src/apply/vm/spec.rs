@@ -116,7 +116,7 @@ impl Transaction<'_> {
             let message = "the image of a VM cannot be changed; create a new VM instead";
             return Err(Rejection::invalid("image", message.to_owned()));
         }
-        let seed_slot = self.seed_slot_after_edit(vm, spec);
+        let seed_slot = self.reserved_seed_slot(vm);
         let spec = &normalize(spec, Some(&vm.spec), boot.as_ref(), seed_slot)?;
         self.check_cloud_edit(vm, spec)?;
         self.check_plan_allows(vm, Some(spec))?;
@@ -148,7 +148,7 @@ impl Transaction<'_> {
         self.check_pools(&changed)?;
         self.check_rule_changes(vm, &changed)?;
         self.pin_for_edit(vm, &mut changed)?;
-        changed.status.pin.iter_mut().for_each(|pin| pin.seed_pci_slot = seed_slot);
+        super::pin::pin_seed(vm, &mut changed, seed_slot);
         let reassign_on = self.check_dedicated_edit(vm, &changed)?;
         let before = vm.usage();
         // A guest that runs without a lease is fenced only through the disks that it has open.
