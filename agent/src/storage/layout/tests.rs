@@ -277,6 +277,19 @@ fn lost_root_disk_is_not_recreated() {
 }
 
 #[test]
+fn reinstalled_host_does_not_recreate_the_root_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
+    let image = ImageFile { role: FileRole::RawDisk, ..vm.boot.clone().unwrap().files.remove(0) };
+    let base = dir.path().join("base");
+    fs::write(&base, [0; 512]).unwrap();
+    vm.disks_created = true;
+    let made = vms.make_on(&vm, Some((image, base)));
+    assert!(made.unwrap_err().to_string().contains("disk root is missing"));
+    assert!(!vms.of(vm.id).join(DISK).exists());
+}
+
+#[test]
 fn reinstalled_host_does_not_recreate_data_disks() {
     let dir = tempfile::tempdir().unwrap();
     let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));

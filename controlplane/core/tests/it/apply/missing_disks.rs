@@ -201,6 +201,19 @@ fn order_to_create_empty_disks_applies_once() {
 }
 
 #[test]
+fn vm_of_a_rejoined_host_is_reported_and_waits_for_the_choice_of_a_copy() {
+    let mut lab = with_copies(&[Replica]);
+    let token = lab.token_for(7, host(1));
+    lab.apply(ClusterCommand::Redeem(redemption(token, 9))).unwrap();
+    let desired = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
+    assert!(desired.disks_created, "the host would create empty disks");
+    lose(&mut lab, BOTH);
+    assert_eq!(run_leader(&mut lab), None);
+    assert!(lab.conditions().iter().any(|it| it.starts_with("vm-disks-missing")));
+    recover(&mut lab, Replica).unwrap();
+}
+
+#[test]
 fn failed_restore_leaves_the_choice_open() {
     let mut lab = with_copies(&[Replica, Backup]);
     replace(&mut lab);
