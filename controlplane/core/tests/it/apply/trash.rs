@@ -1,22 +1,24 @@
 //! Entries follow their hosts, expire by measured time, and are restored exactly once.
 
 use novacron_controlplane_core::command::{
-    BackupCommand, HostCommand, ImageCommand, NewVm, OperationCommand, StartPolicy, TrashCommand,
-    VmAction, VmCommand,
+    BackupCommand, CatalogChange, HostCommand, ImageCommand, NewVm, OperationCommand,
+    RepositoryCommand, StartPolicy, TrashCommand, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_protocol::backup::catalog::BackupState;
+use novacron_protocol::backup::restore::ObservedRestore;
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::storage::trash::{
     TrashKind, TrashListing, TrashPart, TrashUse, TrashedDisk,
 };
 use novacron_protocol::storage::volume::Volume;
-use novacron_protocol::vm::{DataDisk, DiskOrigin, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{DataDisk, DiskOrigin, HaPolicy, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::{DesiredSet, ObservedVm};
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, Millis, ObjectId, VolumeId};
 
-use super::backups::{cluster, object};
+use super::backups::{LOCAL, cluster, object};
 use super::restores::backed_up;
 use crate::fixture::{Fixture, field, host, id, name, new_image, new_vm, operation, vm};
 
@@ -274,4 +276,40 @@ fn taking_a_deletion_back_does_not_resume_a_paused_guest() {
             assert!(lab.state.open_operation_of(vm(1)).is_none());
         }
     }
+}
+
+#[test]
+fn vm_with_only_a_damaged_backup_runs_from_the_old_copy_of_its_returning_host() {
+    let (mut lab, mut spec) = (cluster(), *new_vm(1, "db").spec);
+    spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+    spec.ha = HaPolicy::Restore;
+    lab.edit(1, spec, 2).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    let mut lab = backed_up(lab);
+    let connect = |lab: &mut Fixture, connectivity| {
+        lab.now += 60;
+        lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(1), connectivity)] }).unwrap();
+    };
+    let observe = |lab: &mut Fixture, on, state, restore| {
+        let DesiredSet { generation, vms, .. } = desired(lab, on);
+        let vms = vec![ObservedVm { restore, ..ObservedVm::new(vm(1), vms[0].revision, state) }];
+        lab.apply(HostCommand::Observe { host: host(on), generation, vms }).unwrap();
+    };
+    connect(&mut lab, Connectivity::Disconnected);
+    let (generation, moves) = (desired(&lab, 1).generation, vec![(vm(1), Some(host(2)))]);
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+
+    let error = Some("a pack is missing".to_owned());
+    let changes = vec![CatalogChange::Verified { backup: object(1), damage: error.clone() }];
+    lab.apply(RepositoryCommand::Record { repository: object(LOCAL), changes }).unwrap();
+    let id = desired(&lab, 2).vms.remove(0).restore.unwrap().id;
+    let failure = ObservedRestore { id, percent: 0, has_ended: false, error };
+    observe(&mut lab, 2, VmState::Preparing, Some(Box::new(failure)));
+
+    connect(&mut lab, Connectivity::Connected);
+    list(&mut lab, 1, &[TrashPart { is_kept: true, ..part(TrashKind::OldCopy) }]);
+    observe(&mut lab, 1, VmState::Absent, None);
+    let status = &lab.state.vm(vm(1)).unwrap().status;
+    assert_eq!((status.host, status.target), (Some(host(1)), TargetState::Running));
+    assert_eq!(status.origin, DiskOrigin::Trash(entry(), TrashUse::Replace));
 }
