@@ -73,6 +73,10 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
         })?;
         let differences = restored.cli.run_line("cluster differences")?;
         ensure!(differences.contains("VM late re-registered"), "{differences}");
+        // The admin can tell only from these lists that a removed host is back.
+        let hosts =
+            String::from_iter(differences.lines().filter(|it| it.starts_with("Hosts that")));
+        ensure!(["h1", "h2", "h3"].iter().all(|host| hosts.contains(host)), "{differences}");
         ensure!(restored.create("new", "tiny").is_err(), "a VM was created in recovery mode");
         restored.accept_restore(LIMIT)?;
         // Each of these ends only when the VM's host has acted on its new desired state.
