@@ -30,6 +30,23 @@ pub(crate) fn with_local_pools(dir: &Path, names: &[&str]) -> VmFiles {
     files
 }
 
+/// Opens the VM storage of the manager and of another host of a shared pool, which is in the
+/// subdirectory `name` of `dir`.
+pub(crate) fn with_shared_pool(dir: &Path, name: &str) -> (VmFiles, VmFiles) {
+    let [manager, host] = ["manager", "host"].map(|own| vm_files(&dir.join(own)));
+    let mount = dir.join(name);
+    std::fs::create_dir_all(mount.join(".novacron")).unwrap();
+    let backend = PoolBackend::SharedDirectory { path: mount.display().to_string() };
+    let id = ObjectId::from_uuid(uuid::Uuid::nil());
+    let mut pool = DesiredPool::new(id, name.parse().unwrap(), backend);
+    for _ in 0..2 {
+        manager.dirs().configure(&[DesiredPool { is_manager: true, ..pool.clone() }]);
+        pool.token = manager.dirs().check(&pool.name).unwrap().0;
+    }
+    host.dirs().configure(&[pool]);
+    (manager, host)
+}
+
 pub(crate) fn desired_vm(id: u64) -> DesiredVm {
     let image = ImageId(Digest::of(b"manifest"));
     let file = ImageFile {

@@ -24,7 +24,7 @@ use crate::storage::pools::StoragePools;
 use crate::{blocking, watched};
 
 const RECORD: &str = "entry";
-/// A record of an entry that a host is copying. The manager of a shared pool may be another host.
+/// A record of an entry that a host is restoring. The manager of a shared pool may be another host.
 pub(crate) const PINNED: &str = "pinned";
 /// A pool is short of space with less than a tenth free, or this much if that is less. Guests need
 /// longer than [`DIRECTORY_INTERVAL`] to write it.
@@ -343,11 +343,15 @@ fn is_full(backend: &dyn StorageBackend) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use novacron_protocol::storage::trash::{TrashKind, TrashedDisk};
+    use novacron_protocol::storage::trash::{TrashKind, TrashUse, TrashedDisk};
+    use novacron_protocol::vm::DataDisk;
     use uuid::Uuid;
 
     use super::*;
-    use crate::testing::vm_files;
+    use crate::hypervisor::simulated::Simulated;
+    use crate::hypervisor::testing::recorded;
+    use crate::storage::images::ImageStore;
+    use crate::testing::{desired_vm, vm_files, with_shared_pool};
 
     fn part(id: u128) -> TrashPart {
         let disks = vec![TrashedDisk { name: None, size: ByteCount::mib(1), volume: None }];
@@ -384,6 +388,35 @@ mod tests {
         trash.orders.send_modify(|orders| orders.purges = [1, 2, 4].map(|id| part(id).id).into());
         assert_eq!((left_after(0), trash.listed.borrow()[&None].len()), (vec![3], 1));
         assert_eq!(std::fs::read_dir(dir.path().join("vms").join(RETAINED)).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn manager_does_not_evict_an_entry_that_another_host_is_restoring() {
+        let dir = tempfile::tempdir().unwrap();
+        let (manager, host) = with_shared_pool(dir.path(), "nas");
+        let (pool, mut vm) = ("nas".parse::<Name>().ok(), desired_vm(1));
+        let data = DataDisk::new("data".parse().unwrap(), ByteCount::mib(1));
+        vm.spec.disks = vec![DataDisk { pool: pool.clone(), ..data.clone() }];
+        host.make_new_disks(&vm).unwrap();
+        let disk = host.disk(vm.id, Some(&data.name), pool.as_ref()).unwrap();
+        let mut entry = part(1);
+        entry.disks[0].name = Some(data.name);
+        let files = [(disk.clone(), disk.key.file.clone())];
+        host.trash().put(pool.as_ref(), TrashRecord::new(entry.clone()), &files).unwrap();
+        let images = ImageStore::open(dir.path().join("images")).unwrap();
+        let hypervisor = Simulated::open("sim://", dir.path(), recorded().0).unwrap();
+        let source = (entry.id, TrashUse::Undelete);
+        let restore = || host.restore_from_trash(&vm, source, &images, &hypervisor, &|| false);
+
+        // The first attempt fails before it has moved the disk.
+        let obstacle = host.of(vm.id).join("from-trash");
+        std::fs::create_dir_all(&obstacle).unwrap();
+        restore().unwrap_err();
+        manager.trash().sweep(pool.as_ref(), |_| Ok(ByteCount(u64::MAX))).unwrap();
+        std::fs::remove_dir(&obstacle).unwrap();
+        restore().unwrap();
+        assert!(disk.exists().unwrap());
+        assert_eq!(std::fs::read_dir(dir.path().join("nas").join(TRASH)).unwrap().count(), 0);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Tests of the VM file layout, using real directories.
 
 use super::*;
-use crate::testing::{desired_vm, vm_files, with_local_pools};
+use crate::testing::{desired_vm, vm_files, with_local_pools, with_shared_pool};
 use novacron_protocol::Digest;
 use std::os::unix::fs::MetadataExt as _;
 
@@ -324,21 +324,12 @@ fn lost_data_disk_is_not_recreated_until_it_was_detached() {
 
 #[test]
 fn shared_disks_survive_every_host_and_go_only_with_the_deleted_vm() {
-    use novacron_protocol::storage::pool::{DesiredPool, DiskRemoval, PoolBackend};
-    use novacron_protocol::{ByteCount, ObjectId};
+    use novacron_protocol::ByteCount;
+    use novacron_protocol::storage::pool::DiskRemoval;
 
-    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let (manager, host, mount) =
-        (vm_files(dirs[0].path()), vm_files(dirs[1].path()), dirs[2].path());
+    let dir = tempfile::tempdir().unwrap();
+    let ((manager, host), mount) = (with_shared_pool(dir.path(), "nas"), dir.path().join("nas"));
     let [name, logs, data] = ["nas", "logs", "data"].map(|name| name.parse::<Name>().unwrap());
-    let backend = PoolBackend::SharedDirectory { path: mount.display().to_string() };
-    let mut pool = DesiredPool::new(ObjectId::from_uuid(uuid::Uuid::nil()), name.clone(), backend);
-    fs::create_dir(mount.join(".novacron")).unwrap();
-    for _ in 0..2 {
-        manager.dirs.configure(&[DesiredPool { is_manager: true, ..pool.clone() }]);
-        pool.token = manager.dirs.check(&name).unwrap().0;
-    }
-    host.dirs.configure(&[pool]);
     let mut vm = desired_vm(1);
     let disk = |it| DataDisk { pool: Some(name.clone()), ..DataDisk::new(it, ByteCount::mib(1)) };
     vm.spec.disks = vec![disk(logs.clone()), disk(data)];

@@ -49,25 +49,24 @@ impl VmFiles {
         let mark =
             || files::replace(&marker, id.to_string().as_bytes(), Fsync::Yes).map_err(keep_error);
         if !is_marked {
-            self.check_entry(&parts, mode)?;
+            self.set_pinned(&parts, true)?;
+            let prepare = || {
+                self.check_entry(&parts, mode)?;
+                match mode {
+                    TrashUse::Copy => Ok(self.copy_entry(vm, &parts, images, observer)?),
+                    TrashUse::Replace => self.release_snapshots(vm.id, hypervisor),
+                    TrashUse::Undelete => Ok(()),
+                }
+            };
+            let prepared = prepare();
+            // An exchange keeps the pin through its retries, and removes it with the entry.
+            if prepared.is_err() || mode == TrashUse::Copy {
+                let unpinned = self.set_pinned(&parts, false);
+                prepared.and(unpinned.map_err(Into::into))?;
+            }
         }
         if mode == TrashUse::Copy {
-            if !is_marked {
-                let pin = |content: Option<&[u8]>| {
-                    let mut shared =
-                        parts.iter().filter(|(pool, _)| self.dirs.is_shared(pool.as_ref()));
-                    shared.try_for_each(|(pool, it)| {
-                        self.dirs.require(pool.as_ref())?.write_record(&it.key(PINNED), content)
-                    })
-                };
-                pin(Some(b"1"))?;
-                self.copy_entry(vm, &parts, images, observer).and(pin(None))?;
-                mark()?;
-            }
-            return Ok(());
-        }
-        if mode == TrashUse::Replace && !is_marked {
-            self.release_snapshots(vm.id, hypervisor)?;
+            return Ok(mark()?);
         }
         let exchange = || {
             if !is_marked {
@@ -78,6 +77,16 @@ impl VmFiles {
             self.move_entry_in(vm, &parts, images)
         };
         Ok(exchange().map_err(|error| StorageError::Unavailable(error.to_string()))?)
+    }
+
+    /// Forbids or allows the eviction of the `parts` in shared pools. Their manager may be another
+    /// host, which does not know that the entry is in use.
+    fn set_pinned(&self, parts: &[StoredPart], is_pinned: bool) -> StorageResult<()> {
+        let mut shared = parts.iter().filter(|(pool, _)| self.dirs.is_shared(pool.as_ref()));
+        shared.try_for_each(|(pool, record)| {
+            let content = is_pinned.then_some(&b"1"[..]);
+            self.dirs.require(pool.as_ref())?.write_record(&record.key(PINNED), content)
+        })
     }
 
     fn check_entry(&self, parts: &[StoredPart], mode: TrashUse) -> StorageResult<()> {
