@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use novacron_daemon::systemd;
-use novacron_guest_files::{FileError, FileOutput, FileReader};
+use novacron_guest_files::{FileError, FileOutput, FileReader, ReaderDisk};
 use novacron_protocol::backup::files::BackupFileRequest;
 use novacron_protocol::{Name, ObjectId};
 use novacron_repository::access;
@@ -70,11 +70,12 @@ impl DiskSlot {
         &self,
         request: &BackupFileRequest,
         throttle: Option<Throttle>,
+        uses_kvm: impl FnOnce() -> bool,
         mut output: impl FnMut(FileOutput) -> bool,
     ) -> Result<(), FileError> {
         let mut slot = self.open.lock();
         let OpenDisk { mut reader, server, .. } =
-            slot.take().map_or_else(|| open(request, throttle), Ok)?;
+            slot.take().map_or_else(|| open(request, throttle, uses_kvm()), Ok)?;
         // Linux takes a disk that it cannot read for one without partitions or file systems.
         let check = || server.state.lock().error.as_ref().map_or(Ok(()), |it| Err(disk_error(it)));
         let result = reader.query(&request.query, |part| check().is_ok() && output(part));
@@ -84,19 +85,23 @@ impl DiskSlot {
     }
 }
 
-fn open(request: &BackupFileRequest, throttle: Option<Throttle>) -> Result<OpenDisk, FileError> {
+fn open(
+    request: &BackupFileRequest,
+    throttle: Option<Throttle>,
+    uses_kvm: bool,
+) -> Result<OpenDisk, FileError> {
     let repository = access::open(&request.repository, throttle).map_err(disk_error)?;
     let manifest = repository.manifest(&request.manifest.to_string()).map_err(disk_error)?;
     let disk = repository.disk_reader(&manifest, request.disk.as_str()).map_err(disk_error)?;
     let server = DiskServer::start(server::new_socket(), disk).map_err(disk_error)?;
-    let uri = server::uri(&server.socket);
+    let disk = ReaderDisk { uri: server::uri(&server.socket), uses_kvm };
     let reader = if systemd::is_service() {
-        FileReader::connect(Path::new(SERVICE_SOCKET), &uri)?
+        FileReader::connect(Path::new(SERVICE_SOCKET), &disk)?
     } else {
         // This path names the running version even after a package upgrade.
         let mut worker = Command::new("/proc/self/exe");
         worker.arg("read-guest-files");
-        FileReader::spawn(worker, &uri)?
+        FileReader::spawn(worker, &disk)?
     };
     Ok(OpenDisk { reader, server, used_at: Instant::now() })
 }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::fs;
 use std::process::Command;
 
-use novacron_guest_files::{FileError, FileOutput, FileReader};
+use novacron_guest_files::{FileError, FileOutput, FileReader, ReaderDisk};
 use novacron_protocol::backup::files::{FileAction, FileListing, FileQuery, FileReply};
 use tempfile::TempDir;
 
@@ -35,7 +35,8 @@ impl TestDisk {
             self.shell(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/scripts/lab/appliance.sh"));
         let mut worker = Command::new(env!("CARGO_BIN_EXE_novacron-agent"));
         worker.arg("read-guest-files").env("LIBGUESTFS_PATH", appliance.trim());
-        FileReader::spawn(worker, self.0.path().join("disk").to_str().unwrap()).unwrap()
+        let uri = self.0.path().join("disk").display().to_string();
+        FileReader::spawn(worker, &ReaderDisk { uri, uses_kvm: false }).unwrap()
     }
 
     fn query(&self, path: &str, action: FileAction) -> Result<(FileReply, Vec<u8>), FileError> {

@@ -48,6 +48,7 @@ functions! {
     set_error_handler: unsafe extern "C" fn(Handle, *const c_void, *const c_void),
     set_autosync: unsafe extern "C" fn(Handle, c_int) -> c_int,
     set_backend: unsafe extern "C" fn(Handle, Text) -> c_int,
+    set_backend_setting: unsafe extern "C" fn(Handle, Text, Text) -> c_int,
     set_memsize: unsafe extern "C" fn(Handle, c_int) -> c_int,
     disk_create: unsafe extern "C" fn(Handle, Text, Text, i64, ...) -> c_int,
     add_drive_opts: unsafe extern "C" fn(Handle, Text, ...) -> c_int,
@@ -92,7 +93,7 @@ pub(crate) struct Appliance {
 
 impl Appliance {
     /// Boots the VM. What it writes, such as a replayed journal, goes to the new file `overlay`.
-    pub(crate) fn launch(disk: &CStr, overlay: &CStr) -> io::Result<Self> {
+    pub(crate) fn launch(disk: &CStr, overlay: &CStr, uses_kvm: bool) -> io::Result<Self> {
         let call = Functions::load().map_err(|error| {
             io::Error::other(format!(
                 "install libguestfs on this host (Debian: libguestfs0): {error}"
@@ -110,6 +111,14 @@ impl Appliance {
             (call.set_error_handler)(handle, ptr::null(), ptr::null());
             this.check((call.set_autosync)(handle, 0))?;
             this.check((call.set_backend)(handle, c"direct".as_ptr()))?;
+            if !uses_kvm {
+                // libguestfs takes any /dev/kvm that it can open, also one on which guests hang.
+                this.check((call.set_backend_setting)(
+                    handle,
+                    c"force_tcg".as_ptr(),
+                    c"1".as_ptr(),
+                ))?;
+            }
             this.check((call.set_memsize)(handle, MEMORY_MIB))?;
             this.check((call.disk_create)(
                 handle,

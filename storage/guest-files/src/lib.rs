@@ -12,6 +12,6 @@ mod node;
 mod reader;
 mod worker;
 
-pub use message::{FileError, WorkerMessage};
+pub use message::{FileError, ReaderDisk, WorkerMessage};
 pub use reader::{FileOutput, FileReader};
 pub use worker::run_worker;

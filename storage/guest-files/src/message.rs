@@ -1,11 +1,20 @@
 //! Messages between the worker and its client, in bincode.
 //!
-//! The client sends the name by which QEMU opens the raw disk, and then one query at a time.
+//! The client sends a [`ReaderDisk`], and then one query at a time.
 
 use std::io::{self, Read, Write};
 
 use bincode::{Decode, Encode};
 use novacron_protocol::backup::files::FileReply;
+
+/// The first message to a worker: the disk to open, and how to run its VM.
+#[derive(Debug, Clone, Encode, Decode)]
+pub struct ReaderDisk {
+    /// The path or NBD URI of a raw disk, which is never written to.
+    pub uri: String,
+    /// Whether KVM is known to work on this host. Otherwise the VM is emulated.
+    pub uses_kvm: bool,
+}
 
 /// The unit in which the worker sends content.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use novacron_protocol::backup::files::{FileQuery, FileReply};
 
-use crate::message::{self, FileError, WorkerMessage};
+use crate::message::{self, FileError, ReaderDisk, WorkerMessage};
 
 /// Time that a worker may take for a message. The first waits for the VM, and for the replay of a
 /// journal that may come over a slow link.
@@ -35,12 +35,11 @@ pub struct FileReader {
 }
 
 impl FileReader {
-    /// Gets a worker from the service that listens on `socket`. `disk` is the path or NBD URI of a raw
-    /// disk, which is never written to.
+    /// Gets a worker from the service that listens on `socket`.
     ///
     /// # Errors
     /// [`FileError::Worker`] if the service does not accept the connection.
-    pub fn connect(socket: &Path, disk: &str) -> Result<Self, FileError> {
+    pub fn connect(socket: &Path, disk: &ReaderDisk) -> Result<Self, FileError> {
         let failed =
             |error| FileError::Worker(format!("cannot connect to {}: {error}", socket.display()));
         Self::new(UnixStream::connect(socket).map_err(failed)?, None, disk).map_err(worker_error)
@@ -50,7 +49,7 @@ impl FileReader {
     ///
     /// # Errors
     /// [`FileError::Worker`] if the program does not start.
-    pub fn spawn(mut worker: Command, disk: &str) -> Result<Self, FileError> {
+    pub fn spawn(mut worker: Command, disk: &ReaderDisk) -> Result<Self, FileError> {
         let is_needed =
             |key: &str| matches!(key, "PATH" | "TMPDIR") || key.starts_with("LIBGUESTFS_");
         for (key, _) in env::vars_os().filter(|(key, _)| !key.to_str().is_some_and(is_needed)) {
@@ -64,10 +63,10 @@ impl FileReader {
         start().map_err(worker_error)
     }
 
-    fn new(socket: UnixStream, child: Option<Child>, disk: &str) -> io::Result<Self> {
+    fn new(socket: UnixStream, child: Option<Child>, disk: &ReaderDisk) -> io::Result<Self> {
         let reader = Self { socket: BufReader::new(socket), child, is_usable: true };
         reader.socket.get_ref().set_read_timeout(Some(SILENCE_MAX))?;
-        message::send(reader.socket.get_ref(), &disk).map(|()| reader)
+        message::send(reader.socket.get_ref(), disk).map(|()| reader)
     }
 
     /// Whether the worker can answer another query.

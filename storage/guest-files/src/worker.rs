@@ -15,7 +15,7 @@ use rustix::process::{Signal, getpid, kill_process};
 
 use crate::archive;
 use crate::guestfs::Appliance;
-use crate::message::{self, BLOCK_BYTES, FileError, WorkerMessage};
+use crate::message::{self, BLOCK_BYTES, FileError, ReaderDisk, WorkerMessage};
 use crate::node::{Disk, Metadata, Node};
 
 const DETAIL_BYTES_MAX: usize = 256;
@@ -27,7 +27,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// If there is no such client, or no temporary directory.
 pub fn run_worker() -> io::Result<()> {
-    let source: String = message::receive(&mut io::stdin())?;
+    let source: ReaderDisk = message::receive(&mut io::stdin())?;
     let (queries_tx, queries_rx) = mpsc::channel::<FileQuery>();
     thread::Builder::new().spawn(move || {
         while message::receive(&mut io::stdin()).is_ok_and(|query| queries_tx.send(query).is_ok()) {
@@ -50,9 +50,9 @@ pub fn run_worker() -> io::Result<()> {
     Ok(())
 }
 
-fn open(source: String, scratch: &Path) -> io::Result<Disk> {
+fn open(source: ReaderDisk, scratch: &Path) -> io::Result<Disk> {
     let overlay = CString::new(scratch.join("overlay.qcow2").into_os_string().into_vec())?;
-    Disk::scan(Appliance::launch(&CString::new(source)?, &overlay)?)
+    Disk::scan(Appliance::launch(&CString::new(source.uri)?, &overlay, source.uses_kvm)?)
 }
 
 fn answer(disk: &Disk, query: &FileQuery) -> Result<(), FileError> {

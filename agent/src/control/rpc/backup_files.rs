@@ -45,10 +45,13 @@ impl RpcHandler {
         let throttle = self.maintenance.throttle();
         let (parts_tx, mut parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
         let runtime = Handle::current();
+        let hypervisor = Arc::clone(self.workers.hypervisor());
         let reading = blocking::run_long(move || {
+            let uses_kvm =
+                || hypervisor.host_info().is_ok_and(|it| it.platform.is_some_and(|it| it.kvm));
             let send = |part| runtime.block_on(parts_tx.send_timeout(part, STALL_TIMEOUT)).is_ok();
             let mut is_whole = true;
-            let result = slot.query(&request, throttle, |part| {
+            let result = slot.query(&request, throttle, uses_kvm, |part| {
                 is_whole = is_whole && send(Ok(Some(part)));
                 is_whole
             });
