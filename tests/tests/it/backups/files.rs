@@ -85,13 +85,19 @@ fn files_and_disks_of_a_deleted_vm_are_recovered() -> Result<()> {
 mod long {
     use super::*;
 
-    /// Appends and renames without a pause. The tiny guest's agent freezes no file system.
-    const WORKLOAD: &str = "#!/bin/sh
-        mkdir /mnt; mount -t ext4 /dev/vda /mnt; cd /mnt/data
-        while :; do
-            n=$((n + 1)); echo line $n >>log; seq $n $((n + 999)) >new; mv new file$((n % 7))
-            dd if=/dev/null of=log conv=notrunc,fsync status=none
-        done &
+    /// Appends and renames without a pause, on each `DEVICE:TYPE` in `$devices`. The tiny guest's agent
+    /// freezes no file system.
+    const WORKLOAD: &str = "
+        if [ -e /dev/vda3 ]; then
+            mkdir /lib/modules; mount -t ext4 -o ro /dev/vda3 /lib/modules; modprobe -a xfs btrfs
+        fi
+        for device in $devices; do
+            mkdir /$device; mount -t ${device#*:} /dev/${device%:*} /$device; cd /$device/data
+            while :; do
+                n=$((n + 1)); echo line $n >>log; seq $n $((n + 999)) >new; mv new file$((n % 7))
+                dd if=/dev/null of=log conv=notrunc,fsync status=none
+            done &
+        done
         echo WORKING";
 
     /// Each disk costs a boot of the reader's VM. The captured disks therefore become the partitions of one
@@ -113,25 +119,68 @@ mod long {
             rm -r data; novacron backup extract $id /root/part$n/data - | tar x; diff -r data expected$n
         done"#;
 
-    #[test]
-    fn files_in_100_backups_of_a_busy_file_system_equal_what_linux_mounts() -> Result<()> {
-        let plan = Plan { name: "busyfs".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    /// Puts XFS and Btrfs on two partitions, and their kernel modules on a third.
+    const OTHER_FILE_SYSTEMS: &str = r#"
+        mkdir -p in/data modules; touch in/data/log; truncate -s 512M disk
+        (cd $MODULES; cp -r --parents */modules.dep */kernel/crypto */kernel/lib */kernel/fs/xfs */kernel/fs/btrfs $OLDPWD/modules)
+        printf 'none\n0 0\nd--755 0 0\ndata d--755 0 0\n$\n$\n' >proto; truncate -s 300M fs1; mkfs.xfs -p proto fs1
+        truncate -s 128M fs2; mkfs.btrfs --rootdir in fs2; mke2fs -t ext4 -d modules fs3 64M
+        printf '1M,300M\n301M,128M\n429M,64M\n' | sfdisk -q --no-tell-kernel disk
+        for part in 1:1 2:301 3:429; do dd if=fs${part%:*} of=disk bs=1M seek=${part#*:} conv=notrunc,sparse; done"#;
+
+    /// Btrfs would take copies of one file system for its devices, so each backup is read by itself.
+    const OTHER_COMPARISON: &str = r#"
+        novacron repository key default >key; mkdir mnt
+        for id in $IDS; do
+            n=$((n + 1)); novacron backup offline export $REPO $id $PWD/$n.qcow2 --key-file $PWD/key
+            qemu-img convert $n.qcow2 fs; rm $n.qcow2
+            for part in 1:1M 2:301M; do
+                expected=expected${part%:*}.$n
+                unshare -m sh -ec "mount -o loop,offset=${part#*:} fs mnt; cp -r mnt/data $expected; umount mnt"
+                novacron backup extract $id /root/part${part%:*}/data - | tar x; diff -r data $expected; rm -r data
+            done
+        done
+        for part in 1 2; do [ $(md5sum expected$part.*/log | cut -c-32 | sort -u | wc -l) -gt $((n / 2)) ]; done"#;
+
+    /// Takes `count` backups of a VM that runs [`WORKLOAD`] on each device in `devices`, then runs
+    /// `comparison` with their ids in `$IDS`. `disk` is a script that makes the VM's raw disk.
+    fn compare_busy_backups(
+        name: &str,
+        (disk, devices): (&str, &str),
+        count: usize,
+        comparison: &str,
+    ) -> Result<()> {
+        let plan = Plan { name: name.to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
         testing::with_lab(plan, CpuLoad::High, |lab| {
             let shell = shell_in(lab)?;
+            let kernel = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/lab/kernel.sh");
             shell(&format!(
-                "mkdir -p in/data; touch in/data/log; mke2fs -t ext4 -d in disk 16M
+                "MODULES=$({kernel})/lib/modules; {disk}
                 novacron image import busy --raw --disk $PWD/disk --kernel {} --initrd {} --cmdline '{}'",
                 lab.guest.kernel.display(),
                 lab.guest.initrd.display(),
                 novacron_tests::lab::guest::CMDLINE
             ))?;
-            lab.create_vm(&format!("name = 'busy'\nimage = 'busy'\nmemory = '128MiB'\ncloud_init.user_data = {WORKLOAD:?}"))?;
+            let workload = format!("#!/bin/sh\nset -e; devices='{devices}'{WORKLOAD}");
+            lab.create_vm(&format!("name = 'busy'\nimage = 'busy'\nmemory = '192MiB'\ncloud_init.user_data = {workload:?}"))?;
             wait::for_true("the workload", LIMIT, || {
                 Ok(lab.cli().run_line("vm console busy")?.contains("WORKING"))
             })?;
-            let ids = (0..100).map(|_| Ok(format!("{} ", back_up(lab, "busy")?.manifest)));
+            let ids = (0..count).map(|_| Ok(format!("{} ", back_up(lab, "busy")?.manifest)));
             let ids = ids.collect::<Result<String>>()?;
-            shell(&format!("novacron vm stop busy --force; IDS='{ids}'{COMPARISON}")).map(drop)
+            shell(&format!("novacron vm stop busy --force; IDS='{ids}'{comparison}")).map(drop)
         })
+    }
+
+    #[test]
+    fn files_in_100_backups_of_a_busy_file_system_equal_what_linux_mounts() -> Result<()> {
+        let disk = "mkdir -p in/data; touch in/data/log; mke2fs -t ext4 -d in disk 16M";
+        compare_busy_backups("busyfs", (disk, "vda:ext4"), 100, COMPARISON)
+    }
+
+    #[test]
+    fn files_in_backups_of_busy_xfs_and_btrfs_equal_what_linux_mounts() -> Result<()> {
+        let disk = (OTHER_FILE_SYSTEMS, "vda1:xfs vda2:btrfs");
+        compare_busy_backups("busyxfs", disk, 8, OTHER_COMPARISON)
     }
 }
