@@ -43,8 +43,11 @@ impl Lifecycle for HostSpec {
 impl Transaction<'_> {
     /// Reports the volumes that are unexpectedly missing when a host returns.
     fn report_lost_volumes(&mut self, before: &Host, inventory: &HostInventory) {
-        let known =
-            before.status.inventory.iter().filter(|_| !before.is_connected() && !self.is_from_0_2);
+        // A host usually counts as connected before its first inventory is recorded.
+        let status = &before.status;
+        let is_returning =
+            !before.is_connected() || status.may_be_reinstalled || status.needs_resync;
+        let known = status.inventory.iter().filter(|_| is_returning && !self.is_from_0_2);
         let lost = known.flat_map(|it| &it.volumes).filter(|it| {
             inventory.volume(it.id).is_none()
                 && !self.is_shared_pool(it.pool.as_ref())
@@ -74,6 +77,7 @@ impl Transaction<'_> {
             host.status.location = HostLocation::of(&inventory.labels);
             host.status.group = self.resources.host_groups.grouping_for(&inventory.labels);
             let previous = host.status.inventory.replace(inventory.clone());
+            host.status.may_be_reinstalled = false;
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
             // Any other agent has no use for credentials, and an older one cannot decode them.

@@ -187,6 +187,9 @@ pub struct HostStatus {
     /// Whether the host has yet to report its VMs after a control-plane restore. It receives no
     /// desired state until then.
     pub needs_resync: bool,
+    /// Whether the host has rejoined since its last inventory, and so may have lost its volumes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_reinstalled: bool,
     pub drain: Option<Drain>,
     /// Volumes that were deleted but still appear in the agent's last report. VMs cannot attach
     /// them.
@@ -212,6 +215,7 @@ impl Default for HostStatus {
             key: None,
             allocated: ResourceUsage::default(),
             needs_resync: false,
+            may_be_reinstalled: false,
             drain: None,
             deleted: Vec::new(),
             pools: BTreeMap::new(),

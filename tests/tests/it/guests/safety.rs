@@ -121,6 +121,7 @@ fn replaced_host_gets_its_vms_back_from_their_newest_copies() -> Result<()> {
         for vm in ["mirrored --replicate 1m", "saved", "scratch"] {
             cli.run_line(&format!("vm create {vm} --image sector --memory 64MiB --stopped"))?;
         }
+        cli.run_line("volume create logs --size 1MiB --host h1")?;
         back_up(lab, "mirrored")?;
         for vm in ["mirrored", "saved"] {
             qemu_io("write", &lab.hosts[0].boot_disk(&id(vm)?))?;
@@ -150,6 +151,7 @@ fn replaced_host_gets_its_vms_back_from_their_newest_copies() -> Result<()> {
         }
 
         wait::for_true("a choice", LIMIT, || Ok(fleet.vm("scratch")?.missing_disks.is_some()))?;
+        ensure!(cli.run_line("event list --limit 1000")?.contains("volume logs is no longer on"));
         ensure_rejected(cli.run_line("vm recover scratch --from backup"), "no complete backup")?;
         cli.run_line("vm recover scratch --from empty")?;
         cli.run_line("vm start scratch")?;

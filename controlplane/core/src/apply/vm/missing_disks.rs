@@ -42,6 +42,9 @@ impl Transaction<'_> {
 
     /// Prepares for a host that may have lost its files, and with them reports that it never sent.
     pub(crate) fn suspect_reinstall(&mut self, host: HostId) {
+        if !self.is_from_0_2 {
+            self.update_host(host, |status| status.may_be_reinstalled = true);
+        }
         for vm in Vec::from_iter(self.vms_on(host).filter(|_| !self.is_from_0_2).cloned()) {
             for involved in vm.hosts() {
                 self.touch_host(involved);
