@@ -110,6 +110,8 @@ pub(super) fn vm_power_state(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
         (TargetState::Absent, _) => "deleted",
     };
     let is_changing = survey.state.open_operation_of(vm.meta.id).is_some();
+    let restore_error = survey.state.restore_progress(vm).and_then(|restore| restore.error);
+    let reason = restore_error.map_or(reason, |error| format!("its restore fails: {error}"));
     let cause = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     let is_reported = !is_changing || !cause.is_empty();
     (is_reported && survey.state.host_of(vm)?.is_connected())
