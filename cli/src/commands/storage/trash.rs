@@ -8,6 +8,7 @@ use novacron_api::trash::{
     RestoreTrashEntry, TrashDestination, TrashEntryView, TrashRestore, TrashSettings, TrashState,
 };
 use novacron_client::Client;
+use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::{ByteCount, Millis, Name};
 
@@ -131,7 +132,11 @@ pub(crate) fn run(invocation: &Invocation, command: TrashCommand) -> CliResult {
 /// Tells the user how to undo a deletion, if it has left the entry `id`.
 pub(crate) fn mention(client: &Client, id: impl Display) {
     if let Ok(entry) = client.get::<TrashEntryView>(&format!("/trash/{id}")) {
-        output::note(&format!("to undo this, run `novacron trash restore {}`", entry.view.name));
+        let TrashEntryView { name, project, .. } = entry.view;
+        // Another project may have an entry with the same name.
+        let scope =
+            unless_default(&project).map(|it| format!(" --project {it}")).unwrap_or_default();
+        output::note(&format!("to undo this, run `novacron trash restore {name}{scope}`"));
     }
 }
 

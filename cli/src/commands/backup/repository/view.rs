@@ -27,7 +27,7 @@ pub(super) fn show(invocation: &Invocation, repository: &RepositoryView) -> Stri
     let spec = &repository.spec;
     let projects = spec.projects.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
     let lock = Some(spec.location.lock_days()).filter(|days| *days > 0);
-    let key = if repository.key_exported { "exported" } else { "only in the cluster" };
+    let key = if repository.key_exported { "exported" } else { "not exported" };
     let mut fields = Fields::default();
     fields
         .push("name", Cell::new(&repository.meta.name))
