@@ -295,7 +295,8 @@ impl ReplicaStore {
             let Some(manifest) = self.manifest(lock.vm)? else { return Ok(()) };
             // Two hosts can have replicas at the same point.
             let id = derived_id(manifest.point.as_uuid(), &manifest.received_at.0.to_le_bytes());
-            let part = TrashPart::new(ObjectId::from_uuid(id), TrashKind::Replica);
+            let mut part = TrashPart::new(ObjectId::from_uuid(id), TrashKind::Replica);
+            part.disk_ids.clone_from(&manifest.disk_ids);
             let files =
                 manifest.files.iter().map(|(file, number)| (file.clone(), numbered(*number, file)));
             self.files.trash_replica(lock.vm, TrashPart { project, is_kept, ..part }, files)

@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Millis, Name, ObjectId, OperationId, UtcTime};
+use crate::{HostId, Millis, Name, ObjectId, OperationId, UtcTime};
 
 /// A request to a VM's host to fill the VM's disks from a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,9 @@ pub struct DesiredRestore {
     pub purpose: RestorePurpose,
     /// Whether the host must give up, unless it has already installed the disks.
     pub cancelled: bool,
+    /// In a failover, the host and the epoch of the disks that the backup stands in for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_disks: Option<(HostId, u64)>,
 }
 
 /// The reason for a restore, which determines how a failure is handled.

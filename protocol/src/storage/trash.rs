@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::encoding::tagged::is_default;
+use crate::storage::missing::DiskIds;
 use crate::{ByteCount, Digest, Name, ObjectId, VmId, VolumeId};
 
 /// What a trash entry holds.
@@ -45,7 +46,13 @@ pub struct TrashPart {
     /// Whether the entry stays until a user purges it, because nobody has asked to delete its data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_kept: bool,
+    /// For an old copy, the epoch in which the VM was taken from the host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub epoch: Option<u64>,
     pub disks: Vec<TrashedDisk>,
+    /// Tells the data disks from later ones with the same names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_ids: DiskIds,
     #[serde(default, skip_serializing_if = "is_default")]
     pub firmware: TrashedFirmware,
     /// The space that the files occupy. A Ceph image counts with its virtual size.
@@ -59,7 +66,21 @@ impl TrashPart {
     /// Returns a part without an owner or files.
     pub fn new(id: ObjectId, kind: TrashKind) -> Self {
         let (vm, name, project, is_kept, disks, firmware, size, is_evicted) = Default::default();
-        Self { id, kind, vm, name, project, is_kept, disks, firmware, size, is_evicted }
+        let (epoch, disk_ids) = Default::default();
+        Self {
+            id,
+            kind,
+            vm,
+            name,
+            project,
+            is_kept,
+            epoch,
+            disks,
+            disk_ids,
+            firmware,
+            size,
+            is_evicted,
+        }
     }
 }
 

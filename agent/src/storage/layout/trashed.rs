@@ -33,7 +33,14 @@ impl NewEntry {
 
     pub(super) fn of(vm: &DesiredVm, id: ObjectId, kind: TrashKind) -> Self {
         let (name, project) = (Some(vm.name.clone()), vm.project.clone());
-        Self::new(TrashPart { vm: Some(vm.id), name, project, ..TrashPart::new(id, kind) })
+        let disk_ids = vm.disk_ids.clone();
+        Self::new(TrashPart {
+            vm: Some(vm.id),
+            name,
+            project,
+            disk_ids,
+            ..TrashPart::new(id, kind)
+        })
     }
 
     /// Adds a file under its current name.

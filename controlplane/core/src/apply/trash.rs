@@ -16,7 +16,7 @@ use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::event::EventKind;
 use crate::resources::host::HostKey;
 use crate::resources::trash::{DeletedVm, TrashEntry, TrashPlace};
-use crate::resources::vm::VmKey;
+use crate::resources::vm::{Vm, VmKey};
 use crate::store::default_project;
 
 /// Entries that one command expires, which bounds its duration and its events.
@@ -132,7 +132,15 @@ impl Transaction<'_> {
             _ => None,
         };
         if has_copies || has_files || is_listed || status.rollbacks > 0 {
-            let deleted = DeletedVm { vm: vm.clone(), age: self.trash.next_age(), is_purged };
+            // A backup can be restored with the id of a VM that is still in the trash.
+            let known = self.trash.deleted_vms.get(&id).into_iter().flat_map(|it| it.records());
+            // The host may not have listed the entry of the latest deletion yet.
+            let has_entry = |(age, it): &(usize, &Vm)| {
+                it.status.trash.is_some_and(|entry| *age == 0 || self.trash.entry(entry).is_some())
+            };
+            let earlier = known.enumerate().filter(has_entry).map(|(_, it)| it.clone()).collect();
+            let deleted =
+                DeletedVm { vm: vm.clone(), earlier, age: self.trash.next_age(), is_purged };
             self.trash.deleted_vms.insert(id, Arc::new(deleted));
         }
         if let Some(entry) = source {
@@ -235,7 +243,7 @@ impl Transaction<'_> {
         let own = Vec::from_iter(own.cloned());
         if let Some(entry) = own.iter().find(|it| it.is_kept() || it.backup.is_some()) {
             return Err(conflict!(
-                "cannot delete project {project}: its trash has {entry}; empty it with `novacron trash purge --all`"
+                "cannot delete project {project}: its trash has {entry}; empty it with `novacron trash purge --all --project {project}`"
             ));
         }
         for (id, deleted) in &self.trash.deleted_vms.clone() {

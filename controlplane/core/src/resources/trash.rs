@@ -48,7 +48,7 @@ pub struct TrashEntry {
     pub name: Name,
     pub project: Name,
     pub vm: Option<VmId>,
-    /// When the control plane learned of the entry. It does not decide the expiry.
+    /// When the control plane learned of the entry. For display only.
     pub since: Timestamp,
     /// The trash's age from which the entry's retention counts.
     pub(crate) age: Millis,
@@ -63,10 +63,19 @@ pub struct TrashEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeletedVm {
     pub(crate) vm: Vm,
+    /// The records from earlier deletions of a VM with this id, while the trash has their entries.
+    pub(crate) earlier: Vec<Vm>,
     /// See [`TrashEntry::age`].
     pub(crate) age: Millis,
     /// Whether its owner wants no copy to stay, so that its replica is purged too.
     pub(crate) is_purged: bool,
+}
+
+impl DeletedVm {
+    /// All records, newest first.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &Vm> {
+        [&self.vm].into_iter().chain(&self.earlier)
+    }
 }
 
 impl Trash {

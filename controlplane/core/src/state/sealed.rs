@@ -107,7 +107,7 @@ impl State {
         let mut add = |holder, purpose: SealPurpose<'a>, value: Option<&'a Sealed>| {
             fields.extend(value.map(|value| SealedField { holder, purpose, value }));
         };
-        for vm in self.vms().chain(self.trash.deleted_vms.values().map(|deleted| &deleted.vm)) {
+        for vm in self.vms().chain(self.trash.deleted_vms.values().flat_map(|it| it.records())) {
             let value = vm.spec.cloud_init.sealed_user_data.as_ref();
             add(Some(ResourceId::Vm(vm.meta.id)), SealPurpose::Project(&vm.meta.project), value);
         }
@@ -165,8 +165,11 @@ impl State {
                 rewrite(&mut all.vms, id, |spec, _| {
                     swap(spec.cloud_init.sealed_user_data.as_mut());
                 });
-                let deleted = self.trash.deleted_vms.get_mut(&id).map(Arc::make_mut);
-                swap(deleted.and_then(|it| it.vm.spec.cloud_init.sealed_user_data.as_mut()));
+                if let Some(deleted) = self.trash.deleted_vms.get_mut(&id).map(Arc::make_mut) {
+                    for vm in deleted.earlier.iter_mut().chain([&mut deleted.vm]) {
+                        swap(vm.spec.cloud_init.sealed_user_data.as_mut());
+                    }
+                }
             }
             Some(ResourceId::Host(id)) => rewrite(&mut all.hosts, id, |_, status| {
                 for vm in &mut status.leftovers {

@@ -104,7 +104,10 @@ impl State {
 
     /// The current or last record of the VM that `entry` came from.
     pub(crate) fn trashed_vm(&self, entry: &TrashEntry) -> Option<&Vm> {
-        let deleted = || Some(&self.trash.deleted_vms.get(&entry.vm?)?.vm);
+        let deleted = || {
+            let deleted = self.trash.deleted_vms.get(&entry.vm?)?;
+            deleted.records().find(|vm| vm.status.trash == Some(entry.id)).or(Some(&deleted.vm))
+        };
         self.vm(entry.vm?).or_else(deleted).filter(|vm| vm.meta.project == entry.project)
     }
 

@@ -12,7 +12,7 @@ use novacron_protocol::storage::replica::ReplicationSide;
 use novacron_protocol::storage::trash::{
     TrashKind, TrashListing, TrashPart, TrashUse, TrashedDisk, derived_id,
 };
-use novacron_protocol::vm::{DiskOrigin, OneShotKind, TargetState};
+use novacron_protocol::vm::{DiskOrigin, DiskRetention, OneShotKind, TargetState};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Name, ObjectId, OperationId, Timestamp, VmId};
 
@@ -249,6 +249,9 @@ impl HostFiles {
             (None, false) => return self.erase(vm.id, disk, false, "its disk", ledger),
         };
         self.put_in_trash(vm.id, disk, entry, ledger);
+        if let Some(trashed) = self.trash.get_mut(&entry.0) {
+            trashed.part.epoch = (vm.retention == DiskRetention::All).then_some(vm.epoch);
+        }
     }
 
     pub(super) fn migrate(&mut self, vm: VmId, to: &mut Self, ledger: &mut Ledger) {

@@ -117,8 +117,14 @@ impl State {
     fn restore_of_latest(&self, vm: &Vm) -> Option<Box<DesiredRestore>> {
         let backup = self.latest_backup(vm.meta.id)?;
         let id = OperationId::from_uuid(backup.meta.id.as_uuid());
+        let mut restore = restore_of(backup, id, RestorePurpose::Recovery);
+        // A host that is still restoring the VM has no disks of its own.
+        restore.lost_disks = match &vm.status.restore {
+            Some(unfinished) => unfinished.lost_disks,
+            None => vm.status.host.map(|host| (host, vm.status.epoch)),
+        };
         (vm.spec.ha == HaPolicy::Restore && backup.meta.project == vm.meta.project)
-            .then(|| restore_of(backup, id, RestorePurpose::Recovery))
+            .then_some(restore)
     }
 
     /// Whether `vm` is being deleted as the last step of restoring a volume; see `leave_as_volume`.
@@ -325,7 +331,7 @@ impl Transaction<'_> {
             && (new.start == StartPolicy::Start || new.id == backup.spec.origin.vm)
         {
             return Err(conflict!(
-                "{backup} is of a volume, which cannot start or keep an identity"
+                "{backup} is of a volume; it cannot be booted, or restored with --keep-identity"
             ));
         }
         let is_taken = || {
@@ -549,6 +555,7 @@ fn restore_of(backup: &Backup, id: OperationId, purpose: RestorePurpose) -> Box<
         live: false,
         purpose,
         cancelled: false,
+        lost_disks: None,
     })
 }
 

@@ -178,16 +178,18 @@ impl Transaction<'_> {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Takes back the latest failover of a VM, if its former host has returned with the disks and can
-    /// run it.
+    /// Takes back the failover that a VM is still restoring for, if the lost host has returned with
+    /// the disks and can run it.
     pub(crate) fn return_to_old_copy(&mut self, id: VmId) -> Option<()> {
         let status = &self.vm(id)?.status;
-        let former = self.host(*status.former_hosts.last()?).filter(|it| !it.has_leftover(id))?;
-        // The epoch is the time of the failover. An entry from before it has outdated disks.
-        let entry = self.trash.entries().find(|it| {
-            (it.kind, it.vm, it.host()) == (TrashKind::OldCopy, Some(id), Some(former.meta.id))
-                && it.since.0 >= status.epoch
-        })?;
+        let (former, epoch) = status.restore.as_ref()?.lost_disks?;
+        self.host(former).filter(|host| !host.has_leftover(id))?;
+        // Old copies never expire, so the host may also have outdated ones.
+        let copies = Vec::from_iter(self.trash.entries().filter(|it| {
+            (it.kind, it.vm, it.host()) == (TrashKind::OldCopy, Some(id), Some(former))
+                && it.parts.values().any(|part| part.epoch == Some(epoch))
+        }));
+        let [entry] = copies[..] else { return None };
         let start = match status.target {
             TargetState::Running => StartPolicy::Start,
             _ => StartPolicy::LeaveStopped,
@@ -217,11 +219,10 @@ impl Transaction<'_> {
         }
         for (pool, disk) in entry.disks() {
             let data = vm.spec.disks.iter().find(|it| Some(&it.name) == disk.name.as_ref());
-            // The id of a disk begins with the time of its attachment.
-            let attached_by = data.and_then(|it| vm.status.disk_ids.0.get(&it.name));
-            if attached_by
-                .is_some_and(|id| id.as_uuid().as_u128() >> 80 > u128::from(entry.since.0))
-            {
+            let is_same_disk = |name| {
+                entry.parts.values().any(|it| vm.status.disk_ids.is_same_disk(&it.disk_ids, name))
+            };
+            if !disk.name.as_ref().is_none_or(is_same_disk) {
                 return Err(refuse(
                     "another disk has taken the name of one of its disks; make a copy with --copy",
                 ));

@@ -10,12 +10,13 @@ use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::image::FileRole;
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::trash::{
     TrashKind, TrashListing, TrashPart, TrashUse, TrashedDisk,
 };
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, DiskOrigin, HaPolicy, StopMode, TargetState, VmState};
-use novacron_protocol::wire::desired::{DesiredSet, ObservedVm};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, Millis, ObjectId, VolumeId};
 
 use super::backups::{LOCAL, cluster, object};
@@ -171,7 +172,8 @@ fn restore_in_place_ends_only_after_the_host_has_exchanged_the_disks() {
     let (mut lab, mut spec) = (cluster(), *new_vm(1, "db").spec);
     spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
     lab.edit(1, spec, 2).unwrap();
-    list(&mut lab, 1, &[part(TrashKind::ReplacedDisks)]);
+    let disk_ids = desired(&lab, 1).vms.remove(0).disk_ids;
+    list(&mut lab, 1, &[TrashPart { disk_ids, ..part(TrashKind::ReplacedDisks) }]);
     let restore = TrashCommand::RestoreInPlace {
         entry: entry(),
         start: StartPolicy::LeaveStopped,
@@ -229,17 +231,35 @@ fn vm_claims_its_kept_root_volume_while_it_is_restored() {
 }
 
 #[test]
-fn restore_in_place_does_not_replace_a_later_disk_with_the_same_name() {
-    let (mut lab, mut spec) = (cluster(), *new_vm(1, "db").spec);
-    list(&mut lab, 1, &[part(TrashKind::ReplacedDisks)]);
-    lab.now += 1;
-    spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
-    // The disk gets the id of this operation, which begins with the time as a UUIDv7 does.
-    let attachment = u128::from(lab.clock().0) << 80;
-    lab.edit(1, spec, attachment).unwrap();
-    lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
-    lab.report(1, VmState::Stopped, "").unwrap();
-    assert!(field(restore_in_place(&mut lab)).1.contains("another disk has taken the name"));
+fn restore_in_place_tells_disks_with_one_name_apart_whatever_the_clock_shows() {
+    // The disk gets the id of its operation, which begins with the time as a UUIDv7 does.
+    for (attachment, is_same_disk) in [(2, false), (u128::from(u32::MAX) << 90, true)] {
+        let (mut lab, mut spec) = (cluster(), *new_vm(1, "db").spec);
+        spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+        lab.edit(1, spec, attachment).unwrap();
+        let disk_ids =
+            if is_same_disk { desired(&lab, 1).vms.remove(0).disk_ids } else { DiskIds::default() };
+        list(&mut lab, 1, &[TrashPart { disk_ids, ..part(TrashKind::ReplacedDisks) }]);
+        lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
+        lab.report(1, VmState::Stopped, "").unwrap();
+        match restore_in_place(&mut lab) {
+            Ok(_) => assert!(is_same_disk),
+            Err(error) => assert!(!is_same_disk && error.message.contains("has taken the name")),
+        }
+    }
+}
+
+#[test]
+fn entry_keeps_its_spec_when_another_vm_with_its_id_is_deleted() {
+    let mut lab = deleted();
+    lab.apply(VmCommand::Create(NewVm { operation: operation(80), ..new_vm(1, "db") })).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 81).unwrap();
+    let second = TrashPart { id: object(81), disks: Vec::new(), ..part(TrashKind::Vm) };
+    list(&mut lab, 1, &[part(TrashKind::Vm), second]);
+    lab.report(1, VmState::Absent, "").unwrap();
+    undelete(&mut lab).unwrap();
+    assert_eq!(desired(&lab, 1).vms[0].spec.disks[0].name, name("data"));
 }
 
 #[test]
@@ -278,38 +298,56 @@ fn taking_a_deletion_back_does_not_resume_a_paused_guest() {
     }
 }
 
-#[test]
-fn vm_with_only_a_damaged_backup_runs_from_the_old_copy_of_its_returning_host() {
-    let (mut lab, mut spec) = (cluster(), *new_vm(1, "db").spec);
-    spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
-    spec.ha = HaPolicy::Restore;
-    lab.edit(1, spec, 2).unwrap();
-    lab.report(1, VmState::Running, "").unwrap();
-    let mut lab = backed_up(lab);
-    let connect = |lab: &mut Fixture, connectivity| {
-        lab.now += 60;
-        lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(1), connectivity)] }).unwrap();
-    };
-    let observe = |lab: &mut Fixture, on, state, restore| {
-        let DesiredSet { generation, vms, .. } = desired(lab, on);
-        let vms = vec![ObservedVm { restore, ..ObservedVm::new(vm(1), vms[0].revision, state) }];
-        lab.apply(HostCommand::Observe { host: host(on), generation, vms }).unwrap();
-    };
-    connect(&mut lab, Connectivity::Disconnected);
-    let (generation, moves) = (desired(&lab, 1).generation, vec![(vm(1), Some(host(2)))]);
-    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
-
+/// Fails the VM over from the host `from`, and lets `to` report that it cannot read the backup.
+fn fail_over_to_damage(lab: &mut Fixture, from: u128, to: u128) {
+    connect(lab, from, Connectivity::Disconnected);
+    let (generation, moves) = (desired(lab, from).generation, vec![(vm(1), Some(host(to)))]);
+    lab.apply(HostCommand::FailOver { host: host(from), generation, moves }).unwrap();
     let error = Some("a pack is missing".to_owned());
     let changes = vec![CatalogChange::Verified { backup: object(1), damage: error.clone() }];
     lab.apply(RepositoryCommand::Record { repository: object(LOCAL), changes }).unwrap();
-    let id = desired(&lab, 2).vms.remove(0).restore.unwrap().id;
+    let id = desired(lab, to).vms.remove(0).restore.unwrap().id;
     let failure = ObservedRestore { id, percent: 0, has_ended: false, error };
-    observe(&mut lab, 2, VmState::Preparing, Some(Box::new(failure)));
+    observe(lab, to, VmState::Preparing, Some(Box::new(failure)));
+}
 
-    connect(&mut lab, Connectivity::Connected);
-    list(&mut lab, 1, &[TrashPart { is_kept: true, ..part(TrashKind::OldCopy) }]);
-    observe(&mut lab, 1, VmState::Absent, None);
-    let status = &lab.state.vm(vm(1)).unwrap().status;
-    assert_eq!((status.host, status.target), (Some(host(1)), TargetState::Running));
-    assert_eq!(status.origin, DiskOrigin::Trash(entry(), TrashUse::Replace));
+fn connect(lab: &mut Fixture, on: u128, connectivity: Connectivity) {
+    lab.now += 60;
+    lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(on), connectivity)] }).unwrap();
+}
+
+fn observe(lab: &mut Fixture, on: u128, state: VmState, restore: Option<Box<ObservedRestore>>) {
+    let DesiredSet { generation, vms, .. } = desired(lab, on);
+    let vms = vec![ObservedVm { restore, ..ObservedVm::new(vm(1), vms[0].revision, state) }];
+    lab.apply(HostCommand::Observe { host: host(on), generation, vms }).unwrap();
+}
+
+#[test]
+fn vm_with_only_a_damaged_backup_runs_from_the_last_copy_of_its_returning_host() {
+    for fails_over_twice in [false, true] {
+        let (mut lab, mut spec) = (cluster(), *new_vm(1, "db").spec);
+        spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+        spec.ha = HaPolicy::Restore;
+        lab.edit(1, spec, 2).unwrap();
+        lab.report(1, VmState::Running, "").unwrap();
+        let mut lab = backed_up(lab);
+        let DesiredVm { epoch, disk_ids, .. } = desired(&lab, 1).vms.remove(0);
+        let last =
+            TrashPart { is_kept: true, epoch: Some(epoch), disk_ids, ..part(TrashKind::OldCopy) };
+        let outdated = TrashPart { id: object(9), epoch: Some(epoch - 1), ..last.clone() };
+        fail_over_to_damage(&mut lab, 1, 2);
+
+        // A restored control plane, too, learns of an outdated copy only after the failover.
+        connect(&mut lab, 1, Connectivity::Connected);
+        list(&mut lab, 1, std::slice::from_ref(&outdated));
+        observe(&mut lab, 1, VmState::Absent, None);
+        assert_eq!(lab.state.vm(vm(1)).unwrap().status.origin, DiskOrigin::Backup);
+        if fails_over_twice {
+            fail_over_to_damage(&mut lab, 2, 1);
+        }
+        list(&mut lab, 1, &[outdated, last]);
+        let status = &lab.state.vm(vm(1)).unwrap().status;
+        assert_eq!((status.host, status.target), (Some(host(1)), TargetState::Running));
+        assert_eq!(status.origin, DiskOrigin::Trash(entry(), TrashUse::Replace));
+    }
 }
