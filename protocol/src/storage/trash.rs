@@ -46,7 +46,7 @@ pub struct TrashPart {
     /// Whether the entry stays until a user purges it, because nobody has asked to delete its data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_kept: bool,
-    /// For an old copy, the epoch in which the VM was taken from the host.
+    /// The epoch in which the VM was deleted, or taken from the host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: Option<u64>,
     pub disks: Vec<TrashedDisk>,

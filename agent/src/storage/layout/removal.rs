@@ -55,7 +55,8 @@ impl VmFiles {
         };
         let mut entry = NewEntry::of(vm, vm.trash.unwrap_or_else(|| self.entry_id(vm.id)), kind);
         // A forgotten copy that makes way for a migration is not of the VM's current epoch.
-        entry.part.epoch = (vm.retention == DiskRetention::All).then_some(vm.epoch);
+        entry.part.epoch =
+            (vm.retention == DiskRetention::All || vm.trash.is_some()).then_some(vm.epoch);
         self.end_unfinished_restore(vm, &pools)?;
         self.sort_disks(vm, &pools, &mut entry)?;
         // An adopted VM boots from a volume, which may be unreadable without the keys in its TPM.

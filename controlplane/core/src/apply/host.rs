@@ -236,6 +236,9 @@ impl Transaction<'_> {
 
     /// Deletes a host that has no VMs and revokes its certificates.
     pub(crate) fn purge_host(&mut self, id: HostId) {
+        if self.check_needs_resync(id).is_ok() {
+            self.suspect_lost_placements();
+        }
         self.cancel_drain(id, "the host was removed".to_owned());
         self.remove_replicas_on(id);
         self.forget_trash(|place| place.host() == Some(id));

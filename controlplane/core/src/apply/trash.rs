@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart, TrashUse};
-use novacron_protocol::vm::{DiskOrigin, TargetState};
+use novacron_protocol::vm::{DiskOrigin, TargetState, VmState};
 use novacron_protocol::{HostId, Millis, Name, ObjectId, VmId};
 
 use crate::apply::transaction::Transaction;
@@ -179,6 +179,12 @@ impl Transaction<'_> {
             entry.is_purging = !entry.is_kept();
         }
         self.put_entry(entry);
+        // A host's listing can arrive just after the restore was accepted. A guest that runs by then
+        // is left alone.
+        let seen = part.vm.and_then(|vm| self.vm(vm)?.status.seen.as_ref());
+        if self.recovery_mode.is_some() || seen.is_none_or(|it| it.state != VmState::Running) {
+            self.repeat_deletion(part.id);
+        }
         if let Some(vm) = part.vm.filter(|_| part.kind == TrashKind::OldCopy) {
             self.avoid_damaged_backup(vm);
         }

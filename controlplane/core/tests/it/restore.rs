@@ -12,9 +12,12 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::{ReplicationInterval, ReplicationSide};
+use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart};
 use novacron_protocol::vm::{DataDisk, DiskRetention, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
-use novacron_protocol::{ByteCount, Digest, MemberId, Millis, Timestamp, UserId};
+use novacron_protocol::{
+    ByteCount, Digest, Generation, MemberId, Millis, ObjectId, Timestamp, UserId,
+};
 use proptest::prelude::*;
 
 use crate::fixture::{self, Fixture, SECRET, host, id, image, name, new_vm, operation, vm};
@@ -389,6 +392,50 @@ fn copy_left_by_a_failover_after_the_backup_becomes_volumes_whichever_host_repor
         assert_eq!(after.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
         let left = after.state.desired_set(host(1)).unwrap().vms.remove(0);
         assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
+    }
+}
+
+#[test]
+fn vm_that_was_deleted_after_a_failover_stays_deleted_whichever_host_reports_first() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    lab.run_vm(1, "web", 1);
+    let held = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap());
+    let (entry, epoch) = (ObjectId::from_uuid(id(70)), Some(held[0].vms[0].epoch + 1));
+    let part = TrashPart { vm: Some(vm(1)), epoch, ..TrashPart::new(entry, TrashKind::Vm) };
+    let mut inventory = lab.state.host(host(2)).unwrap().status.inventory.clone().unwrap();
+    inventory.trash = vec![TrashListing { pool: None, parts: vec![part] }];
+
+    for order in [[1, 2], [2, 1]] {
+        let mut after = in_recovery_mode(&lab.state);
+        for n in order {
+            resync(&mut after, n, &held[n as usize - 1]);
+            if n == 2 {
+                let inventory = inventory.clone();
+                after.apply(HostCommand::SetInventory { host: host(2), inventory }).unwrap();
+            }
+        }
+        let differences = &after.state.recovery_mode().unwrap().differences;
+        assert!(differences.iter().any(|it| it.contains("VM web was deleted")), "{differences:?}");
+        after.apply(ClusterCommand::AcceptRestore { force: false }).unwrap();
+        let left = after.state.desired_set(host(1)).unwrap().vms.remove(0);
+        assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
+        after.state.undeleted_spec(after.state.trash().entry(entry).unwrap()).unwrap();
+    }
+}
+
+#[test]
+fn vm_that_was_pending_gets_no_empty_disks_if_a_host_has_lost_its_records() {
+    for is_reinstalled in [false, true] {
+        let mut lab = Fixture::new();
+        lab.add_host(1, 8, 8);
+        lab.apply(VmCommand::Create(new_vm(1, "web"))).unwrap();
+        let generation = Generation(u64::from(!is_reinstalled));
+        let mut after = restored(&lab.state);
+        after.apply(HostCommand::FinishResync { host: host(1), generation, vms: vec![] }).unwrap();
+        after.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+        assert_eq!(after.state.desired_set(host(1)).unwrap().vms[0].disks_created, is_reinstalled);
     }
 }
 

@@ -250,7 +250,8 @@ impl HostFiles {
         };
         self.put_in_trash(vm.id, disk, entry, ledger);
         if let Some(trashed) = self.trash.get_mut(&entry.0) {
-            trashed.part.epoch = (vm.retention == DiskRetention::All).then_some(vm.epoch);
+            trashed.part.epoch =
+                (vm.retention == DiskRetention::All || vm.trash.is_some()).then_some(vm.epoch);
         }
     }
 

@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::limits::{HOSTS_MAX, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Generation, HostId, Name, VmId};
+use novacron_protocol::{Generation, HostId, Name, ObjectId, VmId};
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
@@ -24,7 +25,7 @@ use crate::resources::vm::disk_move::DiskMoveQueue;
 use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::preemption::{Preemption, PreemptionPhase};
 use crate::resources::vm::replica::Replica;
-use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
+use crate::resources::vm::{StoredVmStatus, Vm, VmKey, vm_manifest};
 use crate::store::{Manifest, default_project, name_with_id_suffix};
 
 impl Transaction<'_> {
@@ -116,6 +117,12 @@ impl Transaction<'_> {
         let Some(vm) = self.vm(id).cloned() else { return };
         let host = self.host_name(Some(host));
         self.record_difference(&format!("{vm} is no longer on host {host}"));
+        self.forget_vm(&vm);
+    }
+
+    /// Removes the record of `vm`, and keeps its replicas and the disks of its migration.
+    fn forget_vm(&mut self, vm: &Vm) {
+        let id = vm.meta.id;
         // The VM may have moved to a host that is now lost.
         for replica in vm.status.replicas.iter() {
             self.retain_replica(replica.host, id);
@@ -129,13 +136,59 @@ impl Transaction<'_> {
         }
     }
 
+    /// Deletes a VM again if the trash `entry` shows that it failed over, or got its first host, and
+    /// was then deleted. The restored state would start it from older or empty disks.
+    pub(crate) fn repeat_deletion(&mut self, entry: ObjectId) -> Option<()> {
+        let restored_at = self.last_restore?.at;
+        let entry = self.trash.entry(entry).filter(|it| it.kind == TrashKind::Vm)?;
+        let (deletion, epoch) = (entry.id, entry.parts.values().find_map(|part| part.epoch)?);
+        let is_outdated = |vm: &&Vm| {
+            // A VM that was just restored with its id has no epoch yet.
+            let is_new = vm.status.host.is_none() && vm.meta.created_at >= restored_at;
+            vm.status.epoch < epoch && vm.status.target != TargetState::Absent && !is_new
+        };
+        let vm = self.vm(entry.vm?).filter(is_outdated)?.clone();
+        let (id, held) = (vm.meta.id, vm.desired());
+        self.record_difference(&format!(
+            "{vm} was deleted after the restored backup was taken, and is in the trash"
+        ));
+        // The trash needs both to bring the VM back.
+        self.update_vm(id, |status| (status.trash, status.epoch) = (Some(deletion), epoch));
+        self.forget_vm(&vm);
+        // A host that has yet to report brings its copy up itself.
+        if let Some(host) = vm.status.host.filter(|host| self.check_needs_resync(*host).is_err()) {
+            self.set_copy_aside(host, held);
+        }
+        Some(())
+    }
+
+    /// Prepares for a host that cannot tell what it had. The VMs that were pending in the backup may
+    /// have run there, so they must not get empty disks without a user's choice.
+    pub(crate) fn suspect_lost_placements(&mut self) {
+        let pending = self.resources.vms.with_key(&VmKey::Unplaced).filter(|vm| {
+            let status = &vm.status;
+            // Empty disks are what these VMs would get after the loss of their host anyway.
+            let is_disposable = status.group.is_some() || !status.former_hosts.is_empty();
+            self.may_run_already(vm) && status.origin == DiskOrigin::Image && !is_disposable
+        });
+        for id in Vec::from_iter(pending.filter(|_| !self.is_from_0_2).map(|vm| vm.meta.id)) {
+            self.update_vm(id, |status| status.disks_created = true);
+        }
+    }
+
     /// Tells `host` to move its copy of a VM to the trash, if the VM belongs to another
     /// host. A copy that `host` was already removing keeps its retention setting.
-    fn release_stale_copy(&mut self, host: HostId, mut held: DesiredVm) {
+    fn release_stale_copy(&mut self, host: HostId, held: DesiredVm) {
         let is_elsewhere = self
             .vm(held.id)
             .map_or(self.recovery_mode.is_some(), |vm| vm.hosts().all(|it| it != host));
-        if !is_elsewhere || self.host(host).is_some_and(|host| host.has_leftover(held.id)) {
+        if is_elsewhere {
+            self.set_copy_aside(host, held);
+        }
+    }
+
+    fn set_copy_aside(&mut self, host: HostId, mut held: DesiredVm) {
+        if self.host(host).is_some_and(|host| host.has_leftover(held.id)) {
             return;
         }
         if held.target != TargetState::Absent {
@@ -212,8 +265,14 @@ impl Transaction<'_> {
         }
         if generation == Generation(0) {
             self.suspect_reinstall(host_id);
+            self.suspect_lost_placements();
         }
         self.update_host(host_id, |status| status.needs_resync = false);
+        let deletions =
+            self.trash.entries().filter(|it| it.vm.is_some_and(|vm| held.contains(&vm)));
+        for entry in Vec::from_iter(deletions.map(|entry| entry.id)) {
+            self.repeat_deletion(entry);
+        }
         self.refresh_host_pools(host_id);
         self.touch_host(host_id);
         let host = self.require_host(host_id)?;
