@@ -189,12 +189,12 @@ impl Transaction<'_> {
         self.touch_replica_hosts(id);
     }
 
-    /// Ends any migration of a VM whose host has failed. Tells the other host in the migration to
-    /// delete its copy of the VM.
+    /// Ends any migration of a VM whose own host may not have its disks. Tells the other host in the
+    /// migration to delete its copy of the VM.
     ///
     /// That host keeps the disks in the trash, because they may be the only surviving
     /// copy of the VM's data.
-    fn evict_from_peer(&mut self, id: VmId) {
+    pub(crate) fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vm(id) else { return };
         let Some(other) = vm.status.migration.as_ref().map(|migration| migration.peer) else {
             return;

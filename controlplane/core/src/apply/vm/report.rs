@@ -160,6 +160,15 @@ impl Transaction<'_> {
         // A repeated report finds no open operation, so a forced stop is recorded once.
         let is_forced = report.forced_off && self.open_operation_of(report.id).is_some();
         let forced_message = is_forced.then(|| format!("{vm}: {}", ObservedVm::FORCED_OFF));
+        // A destination that reports the deletion may never have owned the disks, or have lost them.
+        let keeps_source = phase == Some(Phase::Switchover)
+            && (target, report.state) == (TargetState::Absent, VmState::Absent)
+            && (vm.status.trash.is_some() || vm.status.keeps_disks)
+            && !self.is_from_0_2;
+        if keeps_source {
+            self.evict_from_peer(report.id);
+            return self.purge_vm(report.id);
+        }
         if phase == Some(Phase::Switchover) && has_arrived {
             self.start_cleanup(report.id);
         }

@@ -1,10 +1,12 @@
 //! Requests for a migrating VM.
 
 use novacron_controlplane_core::Envelope;
-use novacron_controlplane_core::command::{VmAction, VmCommand};
+use novacron_controlplane_core::command::{HostCommand, VmAction, VmCommand};
 use novacron_controlplane_core::resources::operation::OperationStatus;
 use novacron_controlplane_core::resources::vm::admission::{VmActivity, VmRequest};
-use novacron_protocol::vm::StopMode;
+use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::vm::{DiskRetention, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 
 use super::backups::cluster;
 use super::host_choice::migrate;
@@ -53,4 +55,26 @@ fn start_that_release_0_2_logged_cancels_the_migration_as_it_did_then() {
     lab.apply_envelope(Envelope { hosts: None, ..Envelope::system(lab.clock(), start.into()) })
         .unwrap();
     assert_eq!(activity(&lab), VmActivity::EndingMigration);
+}
+
+#[test]
+fn deletion_during_the_switchover_keeps_the_copy_on_the_source_unless_it_purges() {
+    for purge in [false, true] {
+        let mut lab = migrating();
+        lab.act(1, VmAction::Delete { keep_disks: false, purge }, 2).unwrap();
+        // The handover wins the race against the cancellation.
+        let set = lab.state.desired_set(host(1)).unwrap();
+        let attempt = lab.state.vm(vm(1)).unwrap().status.attempts;
+        let vms = vec![ObservedVm {
+            migration_outcome: Some(MigrationOutcome::Completed { attempt }),
+            ..ObservedVm::new(vm(1), set.vms[0].revision, VmState::Stopped)
+        }];
+        lab.apply(HostCommand::Observe { host: host(1), generation: set.generation, vms }).unwrap();
+        lab.report(1, VmState::Absent, "").unwrap();
+        let left = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
+        assert_eq!(
+            (left.target, left.retention == DiskRetention::All),
+            (TargetState::Absent, !purge)
+        );
+    }
 }
