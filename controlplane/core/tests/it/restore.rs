@@ -434,6 +434,8 @@ fn vm_that_was_pending_gets_no_empty_disks_if_a_host_has_lost_its_records() {
         let generation = Generation(u64::from(!is_reinstalled));
         let mut after = restored(&lab.state);
         after.apply(HostCommand::FinishResync { host: host(1), generation, vms: vec![] }).unwrap();
+        let hosts = vec![(host(1), Connectivity::Connected)];
+        after.apply(HostCommand::SetConnectivity { hosts }).unwrap();
         after.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
         assert_eq!(after.state.desired_set(host(1)).unwrap().vms[0].disks_created, is_reinstalled);
     }

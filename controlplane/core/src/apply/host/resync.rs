@@ -216,6 +216,10 @@ impl Transaction<'_> {
             let vm = self.vm(*id);
             if vm.is_some_and(|vm| vm.status.replicas.on(host_id).is_some())
                 || self.plan_replicas_on(host_id).any(|member| member.vm.id == *id)
+                || (!self.is_from_0_2
+                    && self
+                        .host(host_id)
+                        .is_some_and(|it| it.status.retained_replicas.contains_key(id)))
             {
                 continue;
             }
@@ -428,6 +432,8 @@ impl Transaction<'_> {
             }
         }
         let vm = vm.measured();
+        let has_other_disks =
+            before.as_ref().is_some_and(|old| old.status.rollbacks < held.rollbacks);
         let change = match before {
             None => "re-registered: it was created",
             Some(_) => "updated from its host: it changed",
@@ -456,6 +462,10 @@ impl Transaction<'_> {
             Some(_) => replicas.remove(host_id),
             None => replicas.remove_all(),
         });
+        // A recovery may have passed a replica over, whose host was never told to keep it.
+        if has_other_disks && held.origin != DiskOrigin::Replica && !self.is_from_0_2 {
+            self.set_replica_aside(held.id);
+        }
         self.touch_replica_hosts(held.id);
         self.emit(EventKind::VmResynced, ResourceId::Vm(held.id), message);
         self.report_address_conflicts(held.id);

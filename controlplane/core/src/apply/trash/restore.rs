@@ -112,7 +112,10 @@ impl Transaction<'_> {
         );
         let new = &mut vm.status;
         // An agent that has not forgotten the VM would answer new requests with old results.
-        (new.restarts, new.actions, new.attempts) = (old.restarts, old.actions, old.attempts);
+        // The record may be from before a restore of the control plane.
+        let unused = self.last_restore.map_or(0, |restore| restore.attempts());
+        (new.actions, new.attempts) = (old.actions.max(unused), old.attempts.max(unused));
+        new.restarts = old.restarts;
         (new.epoch, new.rollbacks) = (old.epoch, old.rollbacks);
         // A disk that the entry lacks is missing, and must not be created empty.
         new.disks_created = old.disks_created || old.origin != DiskOrigin::Image;
