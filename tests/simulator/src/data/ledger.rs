@@ -144,8 +144,10 @@ impl DataWorld {
 
     /// Checks that no copy that was just erased was the last one of a wanted write.
     pub(super) fn check_erased(&mut self) -> Result<(), Violation> {
-        for Erasure { vm, mut content, is_allowed, what } in std::mem::take(&mut self.ledger.erased)
-        {
+        // What its owner gives up in the same step is no longer wanted.
+        let mut erased = std::mem::take(&mut self.ledger.erased);
+        erased.sort_by_key(|erasure| !erasure.is_allowed);
+        for Erasure { vm, mut content, is_allowed, what } in erased {
             if is_allowed {
                 // The writes that the VM still builds on stay wanted.
                 let mut current = self.current_content(vm).unwrap_or_default();
