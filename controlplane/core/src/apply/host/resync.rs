@@ -527,5 +527,13 @@ fn migration_of(held: &DesiredVm) -> Option<Migration> {
     let (attempt, peer, address) = (to.attempt, to.to, to.address);
     // Agents do not store whether the user allowed this migration to throttle the guest's CPUs
     // (`auto_converge`). Allow throttling, so that the migration can converge.
-    Some(Migration { attempt, peer, revision: Generation(0), address, phase, auto_converge: true })
+    Some(Migration {
+        attempt,
+        peer,
+        revision: Generation(0),
+        address,
+        phase,
+        auto_converge: true,
+        has_source_rejoined: false,
+    })
 }

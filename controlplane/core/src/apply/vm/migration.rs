@@ -74,7 +74,15 @@ impl Transaction<'_> {
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let message = format!("VM {name} is migrating from host {from} to {host}");
         let (revision, phase) = (host.status.generation, Phase::Transferring);
-        let migration = Migration { attempt, peer: to, revision, address, phase, auto_converge };
+        let migration = Migration {
+            attempt,
+            peer: to,
+            revision,
+            address,
+            phase,
+            auto_converge,
+            has_source_rejoined: false,
+        };
         self.begin_operation(operation, OperationKind::MigrateVm, OperationSubject::Vm(id))?;
         self.reserve(to, &usage);
         self.assign_dedicated(id, to);
@@ -153,7 +161,14 @@ impl Transaction<'_> {
                     let failed = OperationStatus::Failed { reason };
                     self.end_operation_on(OperationSubject::Vm(id), failed);
                 }
-                self.start_cleanup(id);
+                let migration = self.vm(id).and_then(|vm| vm.status.migration.as_ref());
+                if migration.is_some_and(|it| it.has_source_rejoined) {
+                    // The destination may have the only copy.
+                    self.evict_from_peer(id);
+                    self.touch(id);
+                } else {
+                    self.start_cleanup(id);
+                }
             }
             MigrationEvent::CleanedUp => {
                 self.finish_migration(id);

@@ -57,6 +57,7 @@ impl Transaction<'_> {
                 (status.disks_created, status.replicas.source_failed) =
                     (true, vm.spec.replicate.is_some());
                 status.withdraw_recreation();
+                status.migration.iter_mut().for_each(|it| it.has_source_rejoined = true);
             });
             // The restore may find no disks to move to the trash.
             if vm.status.restore.as_ref().is_some_and(|it| it.purpose == RestorePurpose::InPlace) {

@@ -45,6 +45,10 @@ pub struct Migration {
     pub phase: Phase,
     /// Whether the guest's CPUs may be throttled so that the migration converges.
     pub auto_converge: bool,
+    /// Whether the source may have been reinstalled since the migration began. It then reports an
+    /// abort even if it had handed the VM over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_source_rejoined: bool,
 }
 
 /// Migration phases, in order. An aborted migration skips `Switchover`.
