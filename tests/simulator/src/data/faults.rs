@@ -1,6 +1,7 @@
 //! Applies the faults of the data scenario.
 
 use novacron_controlplane_core::apply::RestoreParams;
+use novacron_controlplane_core::resources::vm::migration::Phase;
 
 use super::backups::HostBackups;
 use super::control::Leader;
@@ -43,6 +44,7 @@ impl DataWorld {
                 self.hosts[host].stop_agent();
             }
             FaultKind::HostReinstalled { host: node } => {
+                self.write_off_migration_sources(node);
                 let host = &mut self.hosts[node];
                 host.machine.erase();
                 host.stop_agent();
@@ -54,6 +56,22 @@ impl DataWorld {
                 drop(self.control.backups.insert(fault.number, self.control.state.clone()));
             }
             _ => {}
+        }
+    }
+
+    /// Counts a migration's source copy as destroyed together with the disks of host `node`, if the
+    /// order to remove it was given after that host had confirmed the arrival. Nothing can recall it.
+    fn write_off_migration_sources(&mut self, node: usize) {
+        let state = &self.control.state;
+        for vm in
+            Vec::from_iter(self.hosts[node].files.vms()).into_iter().filter_map(|id| state.vm(id))
+        {
+            let is_here =
+                state.host_of(vm).is_some_and(|it| it.meta.name == bootstrap::host_name(node));
+            if is_here && vm.status.migration.as_ref().is_some_and(|it| it.phase == Phase::Cleanup)
+            {
+                self.hosts.iter_mut().for_each(|host| host.files.forget_departed(vm.meta.id));
+            }
         }
     }
 

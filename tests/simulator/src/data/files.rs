@@ -98,6 +98,13 @@ impl HostFiles {
             .then(|| TrashListing { pool: None, parts: parts.collect() })
     }
 
+    /// Drops the disk of `vm` if a migration has copied it away.
+    pub(super) fn forget_departed(&mut self, vm: VmId) {
+        if let Some(folder) = self.vms.get_mut(&vm).filter(|it| it.residence.has_departed) {
+            folder.disk = None;
+        }
+    }
+
     pub(super) fn mark_resident(&mut self, vm: VmId) {
         self.folder(vm).residence.was_resident = true;
     }
