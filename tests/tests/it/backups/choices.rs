@@ -58,7 +58,7 @@ fn volume_comes_back_from_its_backup(lab: &Lab) -> Result<()> {
     run(lab, &format!("operation wait {operation}; volume delete copy-data --purge"))?;
     let restore =
         format!("backup restore {} --as again", backups_of(lab, "copy-data")?[0].meta.name);
-    ensure_rejected(lab.cli().run_line(&format!("{restore} --start")), "cannot start")?;
+    ensure_rejected(lab.cli().run_line(&format!("{restore} --start")), "cannot be booted")?;
     run(lab, &format!("{restore}; vm disk attach copy data --volume again"))?;
     ensure!(is_written(lab, "copy", "data-data.qcow2")? && lab.fleet().vm("again").is_err());
     Ok(())
