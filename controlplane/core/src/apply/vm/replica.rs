@@ -66,14 +66,29 @@ impl Transaction<'_> {
                     format!("host {host} kept any disks of its unused replica of VM {id}");
                 self.emit(EventKind::VmDisksKept, ResourceId::Vm(*id), message);
             } else if !self.observe_plan_replica(host, report) {
-                self.change_replicas(*id, |replicas| match status {
-                    ReplicaStatus::Sender(error) => replicas.last_error.clone_from(error),
-                    ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at),
-                    ReplicaStatus::Synced(_) => {}
-                });
+                self.observe_vm_replica(host, *id, status);
             }
         }
         Ok(Outcome::Done)
+    }
+
+    fn observe_vm_replica(&mut self, host: HostId, id: VmId, status: &ReplicaStatus) {
+        let before = self.vm(id).map(|vm| vm.status.replicas.clone()).unwrap_or_default();
+        self.change_replicas(id, |replicas| match status {
+            ReplicaStatus::Sender(error) => replicas.last_error.clone_from(error),
+            ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at),
+            ReplicaStatus::Synced(_) => {}
+        });
+        // A restored state cannot tell whether the newer replica has the data of the one that it
+        // displaces: a recovery may have passed that one over.
+        for other in before.iter().map(|replica| replica.host).filter(|other| *other != host) {
+            let is_dropped = self.vm(id).is_some_and(|vm| vm.status.replicas.on(other).is_none());
+            let is_unverified =
+                self.recovery_mode.is_some() || self.check_needs_resync(other).is_ok();
+            if is_dropped && is_unverified && !self.is_from_0_2 {
+                self.retain_replica(other, id);
+            }
+        }
     }
 
     /// Tells `host` to keep its disk replica of a VM in the trash until a user purges it.
