@@ -208,7 +208,7 @@ impl Transaction<'_> {
             C::Adopt { host, inventory } => self.adopt_host(*host, inventory),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),
             C::ResyncPools { host, held } => self.resync_pools(*host, held),
-            C::ResyncReplicas { host, vms } => self.resync_replicas(*host, vms),
+            C::ResyncReplicas { host, vms, senders } => self.resync_replicas(*host, vms, senders),
             C::FinishResync { host, generation, vms } => {
                 self.finish_resync(*host, *generation, vms)
             }

@@ -14,7 +14,6 @@ use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::HostId;
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
-use novacron_protocol::storage::replica::ReplicationSide;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{
@@ -167,14 +166,10 @@ impl HostResyncer {
         }
         let vms: Vec<_> = desired.vms.iter().map(|vm| vm.id).collect();
         let (count, generation) = (vms.len(), desired.generation);
-        let replicas = desired.replicas.into_iter().filter(|it| {
-            !matches!(it.side, ReplicationSide::Sender { .. } | ReplicationSide::PeerSender { .. })
-        });
-        let replicas: Vec<_> = replicas.map(|replica| replica.vm).collect();
         for held in batches(desired.vms.into_iter().zip(states))? {
             self.propose(HostCommand::ResyncVms { host, held }.into()).await?;
         }
-        self.propose(HostCommand::ResyncReplicas { host, vms: replicas }.into()).await?;
+        self.propose(HostCommand::resync_replicas(host, &desired.replicas).into()).await?;
         self.propose(HostCommand::FinishResync { host, generation, vms }.into()).await?;
         Ok(count)
     }

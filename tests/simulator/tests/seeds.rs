@@ -44,9 +44,11 @@ fn fixed_seeds_lose_no_data() {
 fn seeds_that_once_lost_data_lose_none() {
     let limits = CaseLimits { scenario: Scenario::Data, ..limits(Duration::from_secs(600)) };
     // In order: a deleted VM returns after a restore, a pending one gets blank disks, a deletion
-    // meets a switchover, a restore forgets that a replica was passed over, and a reinstalled source
-    // denies its handover.
-    for seed in [1_246_140_652, 1_246_140_710, 3_271_709_408, 3_271_709_187, 353_489_699] {
+    // meets a switchover, a restore forgets that a replica was passed over, a reinstalled source
+    // denies its handover, and a host that missed a failover overwrites the newer replica.
+    for seed in
+        [1_246_140_652, 1_246_140_710, 3_271_709_408, 3_271_709_187, 353_489_699, 2_626_772_604]
+    {
         let case = TestCase::new(seed, &limits);
         run(&case, TraceLog::default())
             .unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));

@@ -1,9 +1,11 @@
 //! Commands on hosts.
 
+use std::collections::BTreeMap;
+
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::storage::pool::DesiredPool;
-use novacron_protocol::storage::replica::ObservedReplica;
+use novacron_protocol::storage::replica::{DesiredReplica, ObservedReplica, ReplicationSide};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
@@ -46,8 +48,14 @@ pub enum HostCommand {
     Adopt { host: HostId, inventory: HostInventory },
     /// After a restore, imports VMs from the desired state that a host's agent has on disk.
     ResyncVms { host: HostId, held: Vec<(DesiredVm, VmState)> },
-    /// After a control-plane restore, records which VMs have a disk replica on `host`.
-    ResyncReplicas { host: HostId, vms: Vec<VmId> },
+    /// After a control-plane restore, records which VMs have a disk replica on `host`. `senders`
+    /// gives the hosts from which `host` last accepted updates.
+    ResyncReplicas {
+        host: HostId,
+        vms: Vec<VmId>,
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        senders: BTreeMap<VmId, HostId>,
+    },
     /// Finishes importing a host's VMs after the control plane was restored from a backup. `vms`
     /// lists all VMs in the desired state saved on that host, and `generation` is the version of
     /// that state.
@@ -74,6 +82,22 @@ pub enum HostCommand {
 }
 
 impl HostCommand {
+    /// Builds [`Self::ResyncReplicas`] from the desired state that the agent of `host` has on disk.
+    pub fn resync_replicas(host: HostId, held: &[DesiredReplica]) -> Self {
+        let (mut vms, mut senders) = (Vec::new(), BTreeMap::new());
+        for replica in held {
+            match replica.side {
+                ReplicationSide::Sender { .. } | ReplicationSide::PeerSender { .. } => continue,
+                ReplicationSide::Receiver { from } => {
+                    senders.extend(from.map(|from| (replica.vm, from)));
+                }
+                ReplicationSide::Retain(_) | ReplicationSide::PeerReceiver { .. } => {}
+            }
+            vms.push(replica.vm);
+        }
+        Self::ResyncReplicas { host, vms, senders }
+    }
+
     pub(super) fn version(&self) -> Version {
         match self {
             Self::ResyncVms { held, .. } => {

@@ -1,6 +1,6 @@
 //! Tests of restoring a backup and resyncing from the agents.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::command::{
@@ -11,7 +11,9 @@ use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::storage::replica::{ReplicationInterval, ReplicationSide};
+use novacron_protocol::storage::replica::{
+    ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
+};
 use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart};
 use novacron_protocol::vm::{DataDisk, DiskRetention, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
@@ -124,14 +126,58 @@ fn replica_placed_after_the_backup_is_kept() {
     assert_eq!(held.replicas.len(), 1);
 
     let mut after = restored(&backup);
-    after
-        .apply(Command::Host(HostCommand::ResyncReplicas { host: host(2), vms: vec![vm(1)] }))
-        .unwrap();
+    after.apply(HostCommand::resync_replicas(host(2), &held.replicas)).unwrap();
     resync(&mut after, 2, &held);
     assert_eq!(after.state.desired_set(host(2)).unwrap().replicas, held.replicas);
-    let late =
-        after.apply(Command::Host(HostCommand::ResyncReplicas { host: host(2), vms: vec![vm(1)] }));
+    let late = after.apply(HostCommand::resync_replicas(host(2), &held.replicas));
     assert!(late.is_err(), "the host has already resynced");
+}
+
+#[test]
+fn host_that_missed_a_failover_does_not_overwrite_the_newer_replica() {
+    let mut lab = Fixture::new();
+    for n in 1..=3 {
+        lab.add_host(n, 8, 8);
+    }
+    let mut new = fixture::new_vm(1, "db");
+    new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+    new.spec.replicate = Some(ReplicationInterval(Millis(900_000)));
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
+    let status = ReplicaStatus::Receiver(Some(Timestamp(1)));
+    let replicas = vec![ObservedReplica { vm: vm(1), status }];
+    lab.apply(HostCommand::ObserveReplicas { host: host(2), replicas }).unwrap();
+    let (backup, stale) = (lab.state.clone(), lab.state.desired_set(host(1)).unwrap());
+
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let (generation, moves) = (stale.generation, vec![(vm(1), Some(host(2)))]);
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
+    let [owner, receiver] = [2, 3].map(|n| lab.state.desired_set(host(n)).unwrap());
+    let reinstalled =
+        DesiredSet { generation: Generation(0), vms: vec![], replicas: vec![], ..owner.clone() };
+
+    let kept = ReplicationSide::Retain(None);
+    let updated = ReplicationSide::Receiver { from: Some(host(2)) };
+    for (second, expected) in [(Some(&reinstalled), &kept), (None, &kept), (Some(&owner), &updated)]
+    {
+        for order in [[1, 2, 3], [3, 2, 1], [2, 3, 1], [1, 3, 2]] {
+            let mut after = in_recovery_mode(&backup);
+            let sets = BTreeMap::from([(1, Some(&stale)), (2, second), (3, Some(&receiver))]);
+            for n in order {
+                let Some(held) = sets[&n] else { continue };
+                after.apply(HostCommand::resync_replicas(host(n), &held.replicas)).unwrap();
+                resync(&mut after, n, held);
+            }
+            after.apply(ClusterCommand::AcceptRestore { force: true }).unwrap();
+            let replicas = after.state.desired_set(host(3)).unwrap().replicas;
+            assert_eq!(&replicas[0].side, expected, "in the order {order:?}");
+        }
+    }
 }
 
 #[test]
@@ -351,7 +397,8 @@ fn replica_of_a_vm_that_the_backup_lacks_is_retained() {
     lab.add_host(1, 8, 8);
     let held = lab.state.desired_set(host(1)).unwrap();
     let mut lab = restored(&lab.state);
-    lab.apply(HostCommand::ResyncReplicas { host: host(1), vms: vec![vm(1)] }).unwrap();
+    lab.apply(HostCommand::ResyncReplicas { host: host(1), vms: vec![vm(1)], senders: [].into() })
+        .unwrap();
     resync(&mut lab, 1, &held);
     assert_eq!(
         lab.state.desired_set(host(1)).unwrap().replicas[0].side,

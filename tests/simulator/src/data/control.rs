@@ -14,7 +14,6 @@ use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::scheduler::proposal;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::schedule::AttemptStatus;
-use novacron_protocol::storage::replica::ReplicationSide;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{MemberId, Term};
 
@@ -182,8 +181,6 @@ impl DataWorld {
         if status.needs_resync
             && let Some((set, states)) = machine.core().and_then(|core| core.resync_state())
         {
-            let stored =
-                set.replicas.iter().filter(|it| !matches!(it.side, ReplicationSide::Sender { .. }));
             let (generation, vms) = (set.generation, set.vms.iter().map(|vm| vm.id).collect());
             commands.extend(
                 [
@@ -191,7 +188,7 @@ impl DataWorld {
                         host,
                         held: set.vms.iter().cloned().zip(states).collect(),
                     },
-                    HostCommand::ResyncReplicas { host, vms: stored.map(|it| it.vm).collect() },
+                    HostCommand::resync_replicas(host, &set.replicas),
                     HostCommand::FinishResync { host, generation, vms },
                 ]
                 .map(Command::from),

@@ -69,6 +69,7 @@ impl Transaction<'_> {
                 host.meta.name
             ));
         }
+        self.protect_newer_replicas();
         self.recovery_mode = None;
         for id in self.resources.hosts.ids() {
             self.touch_host(id);

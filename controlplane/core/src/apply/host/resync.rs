@@ -4,7 +4,7 @@
 //! the backup. The control plane imports an agent's record unless the backup's record is newer.
 //! Restoring a backup therefore does not undo changes to running VMs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::limits::{HOSTS_MAX, VMS_MAX};
@@ -20,7 +20,7 @@ use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
-use crate::resources::host::{HostSpec, HostStatus};
+use crate::resources::host::{HostKey, HostSpec, HostStatus};
 use crate::resources::vm::disk_move::DiskMoveQueue;
 use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::preemption::{Preemption, PreemptionPhase};
@@ -162,12 +162,12 @@ impl Transaction<'_> {
         Some(())
     }
 
-    /// Prepares for a host that cannot tell what it had. The VMs that were pending in the backup may
-    /// have run there, so they must not get empty disks without a user's choice.
+    /// Handles a host whose records are lost. The VMs that were pending in the backup may have run
+    /// there, so they must not get empty disks without a user's choice.
     pub(crate) fn suspect_lost_placements(&mut self) {
         let pending = self.resources.vms.with_key(&VmKey::Unplaced).filter(|vm| {
             let status = &vm.status;
-            // Empty disks are what these VMs would get after the loss of their host anyway.
+            // These VMs get empty disks after any loss of their host.
             let is_disposable = status.group.is_some() || !status.former_hosts.is_empty();
             self.may_run_already(vm) && status.origin == DiskOrigin::Image && !is_disposable
         });
@@ -206,7 +206,12 @@ impl Transaction<'_> {
     /// Records that a host stores disk replicas of `vms`, after the control plane was restored from
     /// a backup. The time of each replica's last sync stays unknown until the host's next status
     /// report.
-    pub(crate) fn resync_replicas(&mut self, host_id: HostId, vms: &[VmId]) -> ApplyResult {
+    pub(crate) fn resync_replicas(
+        &mut self,
+        host_id: HostId,
+        vms: &[VmId],
+        senders: &BTreeMap<VmId, HostId>,
+    ) -> ApplyResult {
         self.check_needs_resync(host_id)?;
         self.resync_plan_replicas(host_id, vms);
         let host = self.host(host_id);
@@ -242,7 +247,42 @@ impl Transaction<'_> {
                 self.update_vm(*id, |status| status.origin = DiskOrigin::Replica);
             }
         }
+        for (id, sender) in senders {
+            let is_unconfirmed = |vm: &Vm| {
+                vm.status.replicas.on(host_id).is_some() && vm.hosts().all(|it| it != *sender)
+            };
+            if self.vm(*id).is_some_and(is_unconfirmed) {
+                self.change_replicas(*id, |replicas| replicas.unconfirmed_sender = Some(*sender));
+            }
+        }
         Ok(Outcome::Host(host_id))
+    }
+
+    /// Sets aside the replicas whose sender has not reported their VM. The VM may have failed over
+    /// to that sender, and its former host would overwrite the replica with older data.
+    pub(crate) fn protect_newer_replicas(&mut self) {
+        for id in self.resources.vms.ids_where(|vm| vm.status.replicas.unconfirmed_sender.is_some())
+        {
+            let Some(vm) = self.vm(id).cloned() else { continue };
+            let Some(host) = vm.status.host else {
+                // The VM starts from the replica.
+                self.change_replicas(id, |replicas| replicas.unconfirmed_sender = None);
+                continue;
+            };
+            if self.check_needs_resync(host).is_ok() {
+                // A host gets no order to send until it has reported.
+                continue;
+            }
+            let sender = self.host_name(vm.status.replicas.unconfirmed_sender);
+            let message = format!(
+                "{vm} has run on host {sender}, which has not reported it; its disks on host {} may \
+                 be older than its replica, which will be kept in the trash",
+                self.host_name(Some(host))
+            );
+            self.record_difference(&message);
+            self.emit(EventKind::VmResynced, ResourceId::Vm(id), message);
+            self.set_replica_aside(id);
+        }
     }
 
     /// Finishes importing a host's VM records after the control plane was restored from a backup.
@@ -276,6 +316,9 @@ impl Transaction<'_> {
             self.trash.entries().filter(|it| it.vm.is_some_and(|vm| held.contains(&vm)));
         for entry in Vec::from_iter(deletions.map(|entry| entry.id)) {
             self.repeat_deletion(entry);
+        }
+        if self.recovery_mode.is_none() || self.hosts_with(&HostKey::NeedsResync).next().is_none() {
+            self.protect_newer_replicas();
         }
         self.refresh_host_pools(host_id);
         self.touch_host(host_id);
@@ -422,6 +465,7 @@ impl Transaction<'_> {
             vm.status.group.clone_from(&old.status.group);
             vm.status.has_secure_boot_keys = old.status.has_secure_boot_keys;
             vm.status.replicas = old.status.replicas.clone();
+            vm.status.replicas.unconfirmed_sender.take_if(|sender| *sender == host_id);
             vm.status.former_hosts.clone_from(&old.status.former_hosts);
             if old.status.host == Some(host_id) {
                 vm.status.hardware_revision = old.status.hardware_revision;

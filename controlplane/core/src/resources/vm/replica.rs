@@ -29,6 +29,10 @@ pub struct ReplicaSet {
     /// if it now reports the VM as stopped or deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub source_failed: bool,
+    /// After a control-plane restore, a host that has sent a replica but is not the VM's host on
+    /// record. Unless it reports the VM, the replica may be newer than the VM's disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unconfirmed_sender: Option<HostId>,
 }
 
 /// A replica of a VM's disks on one host.
@@ -108,6 +112,7 @@ impl ReplicaSet {
 
     pub(crate) fn remove_all(&mut self) {
         self.all.clear();
+        self.unconfirmed_sender = None;
         self.last_error.clear();
     }
 

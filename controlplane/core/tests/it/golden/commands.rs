@@ -243,6 +243,7 @@ samples!(commands: Command {
     "resync-replicas": Command::Host(HostCommand::ResyncReplicas { .. }) => Command::Host(HostCommand::ResyncReplicas {
         host: host(2),
         vms: vec![vm(1)],
+        senders: [].into(),
     }),
     "observe-replicas": Command::Host(HostCommand::ObserveReplicas { .. }) => Command::Host(HostCommand::ObserveReplicas {
         host: host(2),

@@ -15,13 +15,11 @@ impl Site {
     fn reconnect(&mut self, n: u128) {
         let host = host(n);
         let DesiredSet { generation, vms, replicas, .. } = self.sets.remove(&host).unwrap();
-        let stored =
-            replicas.iter().filter(|it| !matches!(it.side, ReplicationSide::PeerSender { .. }));
         let held = vms.iter().map(|vm| (vm.clone(), VmState::Running)).collect();
         for command in [
             HostCommand::SetConnectivity { hosts: vec![(host, Connectivity::Connected)] },
             HostCommand::ResyncVms { host, held },
-            HostCommand::ResyncReplicas { host, vms: stored.map(|it| it.vm).collect() },
+            HostCommand::resync_replicas(host, &replicas),
             HostCommand::FinishResync {
                 host,
                 generation,
