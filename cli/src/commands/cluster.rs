@@ -7,7 +7,7 @@ pub(crate) mod doctor;
 pub(crate) mod dwcp;
 pub(crate) mod event;
 pub(crate) mod ha;
-mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod support_bundle;
 pub(crate) mod upgrade;
 
@@ -161,6 +161,9 @@ fn run_status(invocation: &Invocation) -> CliResult {
         }
         response => response?,
     };
+    if recovery::find(&client).is_some_and(|recovery| recovery.mode.is_some()) {
+        output::note("the cluster is in recovery mode; see `novacron cluster differences`");
+    }
     let mut value = cluster.value;
     value["members"] = members.value;
     invocation.output.show(&value, || Ok(status(invocation, &cluster.view, &members.view)))

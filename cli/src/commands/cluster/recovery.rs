@@ -9,6 +9,7 @@ use novacron_api::cluster::recovery::{
     AcceptRestore, ClusterRecoveryView, RecoveryModeView, SetRecoveryKey,
 };
 use novacron_archive::BackupKey;
+use novacron_client::Client;
 use novacron_protocol::Name;
 
 use crate::error::{CliError, CliResult};
@@ -34,6 +35,11 @@ fn write_new(path: &Path, secret: &str) -> io::Result<()> {
     file.write_all(secret.as_bytes())?;
     file.sync_all()?;
     novacron_atomic_file::sync_parent(path)
+}
+
+/// Returns the recovery state for a hint, or `None` if the caller cannot read it.
+pub(crate) fn find(client: &Client) -> Option<ClusterRecoveryView> {
+    client.get("/cluster/recovery?consistency=stale").ok().map(|response| response.view)
 }
 
 pub(super) fn differences(invocation: &Invocation) -> CliResult {

@@ -77,6 +77,8 @@ fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
         let hosts =
             String::from_iter(differences.lines().filter(|it| it.starts_with("Hosts that")));
         ensure!(["h1", "h2", "h3"].iter().all(|host| hosts.contains(host)), "{differences}");
+        let notes = String::from_utf8(restored.cli.output(&["cluster", "status"])?.stderr)?;
+        ensure!(notes.contains("recovery mode"), "{notes}");
         ensure!(restored.create("new", "tiny").is_err(), "a VM was created in recovery mode");
         restored.accept_restore(LIMIT)?;
         // Each of these ends only when the VM's host has acted on its new desired state.

@@ -10,6 +10,7 @@ use novacron_repository::RepositoryKey;
 use serde_json::json;
 
 use crate::commands::backup::location::{LocationArgs, credentials, read_text};
+use crate::commands::cluster::recovery;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::{output, resolve, wait};
@@ -139,7 +140,8 @@ pub(super) fn create(invocation: &Invocation, mut args: CreateArgs) -> CliResult
     let created = client.get::<RepositoryView>(&format!("/repositories/{id}"))?;
     let text = format!("repository {name} is ready, with {} backup(s)\n", created.view.backups);
     invocation.output.print(&created.value, text)?;
-    if !created.view.key_exported {
+    let has_recovery_key = || recovery::find(client).is_some_and(|recovery| recovery.has_key);
+    if !created.view.key_exported && !has_recovery_key() {
         output::note(&format!("keep its key outside the cluster: novacron repository key {name}"));
     }
     Ok(())
