@@ -110,6 +110,7 @@ impl DataWorld {
         self.ledger.summary.events += 1;
         self.step_faults();
         self.step_control()?;
+        self.write_off_migration_sources();
         for node in 0..self.hosts.len() {
             self.step_host(node)?;
         }

@@ -44,7 +44,6 @@ impl DataWorld {
                 self.hosts[host].stop_agent();
             }
             FaultKind::HostReinstalled { host: node } => {
-                self.write_off_migration_sources(node);
                 let host = &mut self.hosts[node];
                 host.machine.erase();
                 host.stop_agent();
@@ -59,18 +58,19 @@ impl DataWorld {
         }
     }
 
-    /// Counts a migration's source copy as destroyed together with the disks of host `node`, if the
-    /// order to remove it was given after that host had confirmed the arrival. Nothing can recall it.
-    fn write_off_migration_sources(&mut self, node: usize) {
-        let state = &self.control.state;
-        for vm in
-            Vec::from_iter(self.hosts[node].files.vms()).into_iter().filter_map(|id| state.vm(id))
-        {
-            let is_here =
-                state.host_of(vm).is_some_and(|it| it.meta.name == bootstrap::host_name(node));
-            if is_here && vm.status.migration.as_ref().is_some_and(|it| it.phase == Phase::Cleanup)
-            {
-                self.hosts.iter_mut().for_each(|host| host.files.forget_departed(vm.meta.id));
+    /// Counts a migration's source copy as destroyed together with the disks of a destination that
+    /// has just been erased, if it had confirmed the arrival. No one can know of the loss in time.
+    ///
+    /// Call this after the leader has applied the reports that it received before the fault.
+    pub(super) fn write_off_migration_sources(&mut self) {
+        let now = self.now();
+        for fault in self.case.faults.iter().filter(|it| it.at <= now && now < it.at + TICK) {
+            let FaultKind::HostReinstalled { host: node } = fault.kind else { continue };
+            let host = self.hosts[node].machine.id;
+            for vm in self.control.state.vms_on(host).filter(|vm| vm.status.host == Some(host)) {
+                if vm.status.migration.as_ref().is_some_and(|it| it.phase == Phase::Cleanup) {
+                    self.hosts.iter_mut().for_each(|host| host.files.forget_departed(vm.meta.id));
+                }
             }
         }
     }

@@ -144,7 +144,7 @@ impl DataWorld {
 
     /// Checks that no copy that was just erased was the last one of a wanted write.
     pub(super) fn check_erased(&mut self) -> Result<(), Violation> {
-        // What its owner gives up in the same step is no longer wanted.
+        // Allowed erasures come first, because they release content that others erase in this step.
         let mut erased = std::mem::take(&mut self.ledger.erased);
         erased.sort_by_key(|erasure| !erasure.is_allowed);
         for Erasure { vm, mut content, is_allowed, what } in erased {
