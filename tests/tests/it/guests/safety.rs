@@ -146,8 +146,7 @@ fn replaced_host_gets_its_vms_back_from_their_newest_copies() -> Result<()> {
             let disk = lab.hosts[host].boot_disk(&id(vm)?);
             wait::for_true(vm, LIMIT, || Ok(disk.exists() && fleet.vm(vm)?.operation.is_none()))?;
             ensure!(fleet.vm(vm)?.state == VmStatus::Stopped);
-            // Replication may have the disk open for a moment.
-            wait::for_true("its data", LIMIT, || qemu_io("read", &disk).map(|()| true))?;
+            qemu_io("read", &disk)?;
         }
 
         wait::for_true("a choice", LIMIT, || Ok(fleet.vm("scratch")?.missing_disks.is_some()))?;
@@ -272,8 +271,14 @@ fn unchanged_vm_does_not_restart_without_its_directory() -> Result<()> {
 /// Writes a fixed pattern to `disk`, or reads and verifies it, depending on `verb`.
 pub(crate) fn qemu_io(verb: &str, disk: &Path) -> Result<()> {
     let command = format!("{verb} -P 0x5a 64k 64k");
-    process::output(Command::new("qemu-io").args(["-f", "qcow2", "-c", &command]).arg(disk))
-        .map(drop)
+    // Replication opens the disk of a stopped VM for a moment, which says nothing about its data.
+    wait::until("the disk to be unlocked", LIMIT, || {
+        let args = ["-f", "qcow2", "-c", &command];
+        match process::output(Command::new("qemu-io").args(args).arg(disk)) {
+            Err(error) if error.to_string().contains("another process using") => Err(error),
+            result => Ok(Some(result.map(drop))),
+        }
+    })?
 }
 
 pub(crate) fn ensure_rejected(result: Result<String>, reason: &str) -> Result<()> {
