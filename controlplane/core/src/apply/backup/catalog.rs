@@ -165,6 +165,7 @@ impl Transaction<'_> {
         if let Some(vm) = self.vm(request.origin.vm).filter(|vm| !vm.status.has_been_on(host)) {
             return Err(conflict!("cannot record a backup of {vm}: it has not been on this host"));
         }
+        let is_new = known.is_none() && !self.is_from_0_2;
         let backup = match known {
             Some(backup) => backup,
             None => self.new_backup(request.repository, request.manifest, &request.origin)?,
@@ -175,6 +176,10 @@ impl Transaction<'_> {
         match (outcome, job.zip(new_host)) {
             (BackupOutcome::Complete { metadata, statistics }, _) => {
                 self.complete_backup(id, metadata, statistics);
+                // A prune may have found and deleted the backup while its host was cut off.
+                if is_new && self.was_pruned_since(request.repository, metadata.taken_at) {
+                    self.request_scan(request.repository);
+                }
                 if request.full {
                     self.suspect_damage(request.repository);
                 }

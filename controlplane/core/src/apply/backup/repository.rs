@@ -2,7 +2,8 @@
 
 use novacron_protocol::backup::repository::MaintenanceTask;
 use novacron_protocol::limits::MAINTENANCE_QUEUE_MAX;
-use novacron_protocol::{HostId, ObjectId, OperationId};
+use novacron_protocol::storage::trash::derived_id;
+use novacron_protocol::{HostId, ObjectId, OperationId, Timestamp};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -136,6 +137,26 @@ impl Transaction<'_> {
         });
         self.emit(EventKind::MaintenanceRequested, ResourceId::Repository(id), message);
         Ok(Outcome::Operation(operation))
+    }
+
+    /// Queues a scan, which makes the catalog match the repository.
+    pub(crate) fn request_scan(&mut self, id: ObjectId) {
+        // The first task may have listed the repository already.
+        if self.maintenance_queue(id).skip(1).any(|it| it.task == MaintenanceTask::Scan) {
+            return;
+        }
+        let operation =
+            OperationId::from_uuid(derived_id(id.as_uuid(), &self.applied.0.to_le_bytes()));
+        // The only obstacle is a full queue, whose tasks list the repository too.
+        let _ = self.start_maintenance(id, MaintenanceTask::Scan, operation);
+    }
+
+    /// Whether a prune of the repository was requested at or after `time`.
+    pub(super) fn was_pruned_since(&self, id: ObjectId, time: Timestamp) -> bool {
+        let prune = MaintenanceTask::Prune { immediate: false }.to_string();
+        let last =
+            self.resources.repositories.get(id).and_then(|it| it.status.queued_at.get(&prune));
+        last.is_some_and(|last| *last >= time)
     }
 
     pub(crate) fn set_recovery_key(&mut self, public_key: &str) -> Outcome {

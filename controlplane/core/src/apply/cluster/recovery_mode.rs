@@ -1,8 +1,6 @@
 //! What a restored cluster refuses until an admin has accepted its differences from the backup.
 
-use novacron_protocol::OperationId;
 use novacron_protocol::backup::repository::MaintenanceTask;
-use novacron_protocol::storage::trash::derived_id;
 
 use crate::apply::transaction::Transaction;
 use crate::command::{
@@ -76,10 +74,7 @@ impl Transaction<'_> {
         }
         // The catalog lacks the newest backups, and may list some that were pruned since.
         for id in self.resources.repositories.ids_where(|it| it.status.ready) {
-            let operation =
-                OperationId::from_uuid(derived_id(id.as_uuid(), &self.applied.0.to_le_bytes()));
-            // The only obstacle is a full queue, whose tasks list the repository too.
-            let _ = self.start_maintenance(id, MaintenanceTask::Scan, operation);
+            self.request_scan(id);
         }
         let message = format!("restore accepted; {silent} host(s) have not reported");
         self.emit(EventKind::ClusterRestoreAccepted, None, message);
