@@ -15,7 +15,6 @@ use crate::resources::host::Host;
 use crate::resources::operation::{OperationKind, OperationSubject};
 use crate::resources::trash::TrashEntry;
 use crate::resources::vm::admission::{Admission, VmRequest};
-use crate::resources::vm::replica::ReplicaSet;
 use crate::resources::vm::{Vm, VmKey};
 use crate::state::State;
 
@@ -158,12 +157,12 @@ impl Transaction<'_> {
             self.check_relocation(vm, &entry, to)?;
         }
         self.begin_operation(operation, OperationKind::RecoverVm, OperationSubject::Vm(id))?;
-        if self.vm(id).is_some_and(|vm| vm.status.replicas.source_failed) {
+        // A host that the VM leaves may never confirm that it has kept the replaced disks.
+        if hosts.is_some() || self.vm(id).is_some_and(|vm| vm.status.replicas.source_failed) {
             self.set_replica_aside(id);
         }
         self.update_vm(id, |status| (status.action, status.restore) = (None, None));
         if let Some((from, to)) = hosts {
-            self.change_replicas(id, ReplicaSet::remove_all);
             self.evict(id, from);
             self.assign_host(id, to);
         }
