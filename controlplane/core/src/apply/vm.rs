@@ -85,6 +85,11 @@ impl Transaction<'_> {
         }
     }
 
+    /// Returns a number above those of all actions that a control-plane restore has forgotten.
+    fn first_unused_action(&self) -> u32 {
+        self.last_restore.filter(|_| !self.is_from_0_2).map_or(0, |restore| restore.attempts())
+    }
+
     pub(crate) fn create_vm(&mut self, new: &NewVm) -> ApplyResult {
         let vm = self.check_new_vm(new)?;
         self.begin_operation(new.operation, OperationKind::CreateVm, OperationSubject::Vm(new.id))?;
@@ -182,10 +187,13 @@ impl Transaction<'_> {
             self.cancel_queue(id, &format!("superseded by the forced stop {operation}"));
         }
         self.update_preemption(id, action);
+        let unused = self.first_unused_action();
         self.update_vm(id, |status| {
             status.restarts += u32::from(matches!(action, VmAction::Restart(_)));
             status.rollbacks += u32::from(matches!(action, VmAction::Revert(_)));
-            status.actions += u32::from(intent.one_shot.is_some());
+            if intent.one_shot.is_some() {
+                status.actions = status.actions.max(unused) + 1;
+            }
             status.action = intent.one_shot;
         });
         self.choose_retention(id, action, operation);
