@@ -1,7 +1,7 @@
 //! Record of a restore from backup or a recovery from quorum loss.
 
-use imbl::Vector;
-use novacron_protocol::{LogIndex, MemberId, Timestamp};
+use imbl::{OrdSet, Vector};
+use novacron_protocol::{HostId, LogIndex, MemberId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Record of the latest restore from backup or recovery from quorum loss. Changes missing from the
@@ -38,6 +38,9 @@ pub struct RecoveryMode {
     pub differences: Vector<String>,
     /// Number of further differences.
     pub omitted: u32,
+    /// The hosts that have reported without any records. They confirm none of the backup's VMs.
+    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
+    pub(crate) reinstalled_hosts: OrdSet<HostId>,
 }
 
 impl RecoveryMode {

@@ -11,12 +11,13 @@ use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::storage::missing::DiskSource;
 use novacron_protocol::storage::replica::{
     ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
 };
 use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart};
 use novacron_protocol::vm::{DataDisk, DiskRetention, StopMode, TargetState, VmState};
-use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::{
     ByteCount, Digest, Generation, MemberId, Millis, ObjectId, Timestamp, UserId,
 };
@@ -107,8 +108,8 @@ fn counters_resume_above_any_value_of_the_lost_cluster() {
     assert_eq!(again.users().count(), 2, "a second restore replaces the administrator");
 }
 
-#[test]
-fn replica_placed_after_the_backup_is_kept() {
+/// Three hosts. The VM `db` runs on the first, and needs a replica.
+fn with_replicated_vm() -> Fixture {
     let mut lab = Fixture::new();
     for n in 1..=3 {
         lab.add_host(n, 8, 8);
@@ -119,6 +120,29 @@ fn replica_placed_after_the_backup_is_kept() {
     lab.apply(VmCommand::Create(new)).unwrap();
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
+    lab
+}
+
+/// Replicates `db` to the second host and starts it there. Returns the state and the first host's
+/// desired set from before the failover.
+fn fail_over(lab: &mut Fixture) -> (State, DesiredSet) {
+    lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
+    let status = ReplicaStatus::Receiver(Some(Timestamp(1)));
+    let replicas = vec![ObservedReplica { vm: vm(1), status }];
+    lab.apply(HostCommand::ObserveReplicas { host: host(2), replicas }).unwrap();
+    let (backup, stale) = (lab.state.clone(), lab.state.desired_set(host(1)).unwrap());
+
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let (generation, moves) = (stale.generation, vec![(vm(1), Some(host(2)))]);
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    (backup, stale)
+}
+
+#[test]
+fn replica_placed_after_the_backup_is_kept() {
+    let mut lab = with_replicated_vm();
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
     let backup = lab.state.clone();
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
@@ -134,28 +158,42 @@ fn replica_placed_after_the_backup_is_kept() {
 }
 
 #[test]
-fn host_that_missed_a_failover_does_not_overwrite_the_newer_replica() {
-    let mut lab = Fixture::new();
+fn replica_that_a_recovery_passed_over_is_kept_if_the_backup_lacks_it() {
+    let mut lab = with_replicated_vm();
+    let before_the_replica = lab.state.clone();
+    let mut before_the_vm = Fixture::new();
     for n in 1..=3 {
-        lab.add_host(n, 8, 8);
+        before_the_vm.add_host(n, 8, 8);
     }
-    let mut new = fixture::new_vm(1, "db");
-    new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
-    new.spec.replicate = Some(ReplicationInterval(Millis(900_000)));
-    lab.apply(VmCommand::Create(new)).unwrap();
-    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
-    lab.report(1, VmState::Running, "").unwrap();
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
-    let status = ReplicaStatus::Receiver(Some(Timestamp(1)));
-    let replicas = vec![ObservedReplica { vm: vm(1), status }];
-    lab.apply(HostCommand::ObserveReplicas { host: host(2), replicas }).unwrap();
-    let (backup, stale) = (lab.state.clone(), lab.state.desired_set(host(1)).unwrap());
+    // The second host misses the order to keep its replica.
+    let receiver = lab.state.desired_set(host(2)).unwrap();
+    let generation = lab.state.vm(vm(1)).unwrap().status.revision;
+    let mut report = ObservedVm::new(vm(1), generation, VmState::Failed);
+    report.missing_disks = vec![name("data")];
+    lab.apply(HostCommand::Observe { host: host(1), generation, vms: vec![report] }).unwrap();
+    let (from, operation) = (DiskSource::Empty, Some(operation(50)));
+    lab.apply(VmCommand::Recover { vm: vm(1), from, operation, expected: None }).unwrap();
+    let owner = lab.state.desired_set(host(1)).unwrap();
 
-    let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
-    let (generation, moves) = (stale.generation, vec![(vm(1), Some(host(2)))]);
-    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
-    lab.report(1, VmState::Running, "").unwrap();
+    for backup in [&before_the_vm.state, &before_the_replica] {
+        for order in [[(1, &owner), (2, &receiver)], [(2, &receiver), (1, &owner)]] {
+            let mut after = in_recovery_mode(backup);
+            for (n, held) in order {
+                after.apply(HostCommand::resync_replicas(host(n), &held.replicas)).unwrap();
+                resync(&mut after, n, held);
+            }
+            after.apply(ClusterCommand::AcceptRestore { force: true }).unwrap();
+            let replicas = after.state.desired_set(host(2)).unwrap().replicas;
+            assert_eq!(replicas[0].side, ReplicationSide::Retain(None), "h{} is first", order[0].0);
+        }
+    }
+}
+
+#[test]
+fn host_that_missed_a_failover_does_not_overwrite_the_newer_replica() {
+    let mut lab = with_replicated_vm();
+    let (backup, stale) = fail_over(&mut lab);
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
     let [owner, receiver] = [2, 3].map(|n| lab.state.desired_set(host(n)).unwrap());
     let reinstalled =
@@ -469,6 +507,50 @@ fn vm_that_was_deleted_after_a_failover_stays_deleted_whichever_host_reports_fir
         let left = after.state.desired_set(host(1)).unwrap().vms.remove(0);
         assert_eq!((left.target, left.retention), (TargetState::Absent, DiskRetention::All));
         after.state.undeleted_spec(after.state.trash().entry(entry).unwrap()).unwrap();
+    }
+}
+
+#[test]
+fn deletion_that_follows_a_failover_goes_on_whichever_host_reports_first() {
+    let mut lab = with_replicated_vm();
+    let (backup, stale) = fail_over(&mut lab);
+    lab.act(1, VmAction::Delete { keep_disks: false, purge: false }, 50).unwrap();
+    let deleting = lab.state.desired_set(host(2)).unwrap();
+
+    for order in [[(1, &stale), (2, &deleting)], [(2, &deleting), (1, &stale)]] {
+        let mut after = in_recovery_mode(&backup);
+        for (n, held) in order {
+            resync(&mut after, n, held);
+            if n == 2 {
+                let generation = held.generation;
+                let vms = vec![ObservedVm::new(vm(1), held.vms[0].revision, VmState::Absent)];
+                after.apply(HostCommand::Observe { host: host(2), generation, vms }).unwrap();
+            }
+        }
+        after.apply(ClusterCommand::AcceptRestore { force: true }).unwrap();
+        let [old, new] = [1, 2].map(|n| after.state.desired_set(host(n)).unwrap().vms.remove(0));
+        assert_eq!((old.target, old.retention), (TargetState::Absent, DiskRetention::All));
+        assert_eq!((new.target, new.trash), (TargetState::Absent, deleting.vms[0].trash));
+    }
+}
+
+#[test]
+fn vm_that_left_a_reinstalled_host_is_found_whichever_host_reports_first() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    lab.run_vm(1, "web", 1);
+    // A migration gives the destination the same record.
+    let moved = lab.state.desired_set(host(1)).unwrap();
+    let reinstalled = DesiredSet { generation: Generation(0), vms: vec![], ..moved.clone() };
+
+    for order in [[(1, &reinstalled), (2, &moved)], [(2, &moved), (1, &reinstalled)]] {
+        let mut after = in_recovery_mode(&lab.state);
+        for (n, held) in order {
+            resync(&mut after, n, held);
+        }
+        let owner = after.state.vm(vm(1)).unwrap().status.host;
+        assert_eq!(owner, Some(host(2)), "h{} is first", order[0].0);
     }
 }
 

@@ -230,7 +230,16 @@ impl Transaction<'_> {
             }
             let is_copied = |vm: &&Vm| {
                 let goes_back = vm.status.replicas.source_failed && vm.status.restore.is_some();
-                vm.spec.replicate.is_some() && vm.status.host != Some(host_id) && !goes_back
+                // This host may have missed the order to keep the replica, at a recovery or deletion.
+                // If the VM's host has yet to report, `import_vm` decides that.
+                let may_be_last_copy = (vm.status.rollbacks > 0
+                    || vm.status.target == TargetState::Absent)
+                    && vm.status.host.is_some_and(|host| self.check_needs_resync(host).is_err())
+                    && !self.is_from_0_2;
+                vm.spec.replicate.is_some()
+                    && vm.status.host != Some(host_id)
+                    && !goes_back
+                    && !may_be_last_copy
             };
             let disk = vm.filter(is_copied).map(Vm::disk_usage);
             let Some((disk, address)) = disk.zip(address) else {
@@ -310,6 +319,9 @@ impl Transaction<'_> {
         if generation == Generation(0) {
             self.suspect_reinstall(host_id);
             self.suspect_lost_placements();
+            if let Some(mode) = &mut self.recovery_mode {
+                mode.reinstalled_hosts.insert(host_id);
+            }
         }
         self.update_host(host_id, |status| status.needs_resync = false);
         let deletions =
@@ -347,8 +359,8 @@ impl Transaction<'_> {
     /// was restored from a backup.
     ///
     /// The cluster state may assign the VM to a different host. That assignment normally stays if
-    /// the assigned host has reported its VMs since the restore. It also stays if the VM does not
-    /// exist on `host` yet.
+    /// the assigned host has reported its VMs since the restore, unless that host was reinstalled.
+    /// It also stays if the VM does not exist on `host` yet.
     ///
     /// If `host` is the destination of a migration, its record is imported only if the VM already
     /// runs there.
@@ -366,7 +378,8 @@ impl Transaction<'_> {
         }
         let Some(known) = self.vm(held.id) else {
             return self.resources.vms.len() < VMS_MAX
-                && !(held.target == TargetState::Absent && state == VmState::Absent);
+                && (!(held.target == TargetState::Absent && state == VmState::Absent)
+                    || self.is_lost_deletion(held));
         };
         // A VM is also preparing at each start, and while a copy becomes its disks.
         let has_data =
@@ -374,6 +387,8 @@ impl Transaction<'_> {
         let is_there = state != VmState::Absent && (state != VmState::Preparing || has_data);
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
+            // The VM failed over to `host` before it was deleted.
+            Some(_) if self.is_lost_deletion(held) && held.epoch > known.status.epoch => true,
             // The VM belongs to another host, and `host` is only deleting its outdated copy.
             // Copying its target state, `Absent`, into the cluster state would delete the real VM.
             Some(_) if held.target == TargetState::Absent => false,
@@ -390,7 +405,8 @@ impl Transaction<'_> {
                 is_there && held.epoch > known.status.epoch
             }
             Some(other) => {
-                let needs_resync = self.host(other).is_none_or(|host| host.status.needs_resync);
+                let is_unconfirmed = self.host(other).is_none_or(|host| host.status.needs_resync)
+                    || self.recovery_mode.iter().any(|it| it.reinstalled_hosts.contains(&other));
                 let was_given = migration_of(held).is_none()
                     && known
                         .status
@@ -398,10 +414,19 @@ impl Transaction<'_> {
                         .as_ref()
                         .is_some_and(|migration| migration.peer == host);
                 is_there
-                    && (needs_resync || was_given || known.status.target == TargetState::Absent)
+                    && (is_unconfirmed || was_given || known.status.target == TargetState::Absent)
             }
             None => true,
         }
+    }
+
+    /// Whether `held`, reported in recovery mode, is a user's deletion of a VM. The order to remove an
+    /// outdated copy looks the same, but never says that the host has the VM's data.
+    fn is_lost_deletion(&self, held: &DesiredVm) -> bool {
+        self.recovery_mode.is_some()
+            && held.target == TargetState::Absent
+            && (held.trash.is_some() || held.retention == DiskRetention::Volumes)
+            && (held.disks_created || held.origin != DiskOrigin::Image)
     }
 
     fn import_vm(&mut self, host_id: HostId, held: &DesiredVm) {
@@ -508,6 +533,12 @@ impl Transaction<'_> {
         });
         // A recovery may have passed a replica over, whose host was never told to keep it.
         if has_other_disks && held.origin != DiskOrigin::Replica && !self.is_from_0_2 {
+            self.set_replica_aside(held.id);
+        }
+        if self.is_lost_deletion(held) {
+            // The host cannot confirm a new revision in recovery mode. The record therefore stays,
+            // and a former host that reports later cannot bring the VM back with older disks.
+            self.touch(held.id);
             self.set_replica_aside(held.id);
         }
         self.touch_replica_hosts(held.id);
