@@ -72,6 +72,9 @@ impl TestCase {
             Scenario::Data => faults::plan_for_data(&mut rng, WARM_UP..PLANNED, hosts),
             _ => faults::plan(&mut rng, WARM_UP..PLANNED, members, hosts),
         };
+        if limits.scenario == Scenario::Data && is_targeted(seed) {
+            faults::add_missed_failovers(&mut faults, &mut rng, WARM_UP..PLANNED, hosts);
+        }
         let has_leases =
             !faults.iter().any(|fault| matches!(fault.kind, FaultKind::ClockRate { .. }));
         let has_shared_pool = has_leases && seed % 5 == 4 && limits.scenario != Scenario::Data;
@@ -145,6 +148,11 @@ impl TestCase {
         }
         self
     }
+}
+
+/// Whether the data scenario sets up coincidences that independent faults and requests rarely reach.
+pub(crate) fn is_targeted(seed: u64) -> bool {
+    seed % 4 == 1
 }
 
 impl fmt::Display for TestCase {

@@ -1,5 +1,7 @@
 //! A user who sends random requests without waiting for earlier ones, and who tidies up at the end.
 
+use std::iter;
+
 use novacron_controlplane_core::command::{
     BackupCommand, ClusterCommand, NewBackup, NewVm, OperationCommand, RepositoryCommand,
     StartPolicy, TrashCommand, VmAction, VmCommand,
@@ -15,9 +17,9 @@ use uuid::Uuid;
 
 use super::ledger::name_of;
 use super::{DataWorld, repository};
-use crate::bootstrap;
 use crate::checks::Violation;
 use crate::env::rng::SimRng;
+use crate::{bootstrap, case};
 
 const VMS_MAX: usize = 4;
 
@@ -35,7 +37,17 @@ impl DataWorld {
         let Some(command) = self.operator.next(&self.control.state, is_quiet) else {
             return Ok(());
         };
-        self.ledger.summary.requests += u64::from(self.apply(command)?);
+        // The host learns of a safety backup and of the restore after it at the same time.
+        let restore = match &command {
+            Command::Backup(BackupCommand::Start(new)) if case::is_targeted(self.case.seed) => {
+                let operation = OperationId::from_uuid(self.rng.uuid());
+                self.operator.restore(&self.control.state, new.vm, operation)
+            }
+            _ => None,
+        };
+        for command in iter::once(command).chain(restore) {
+            self.ledger.summary.requests += u64::from(self.apply(command)?);
+        }
         Ok(())
     }
 }
@@ -101,12 +113,7 @@ impl Operator {
                 })
                 .into()
             }
-            32..=38 => {
-                let backup = self.pick(state.backups_of(vm))?.meta.id;
-                let start =
-                    self.pick([RestoreStart::Start, RestoreStart::LeaveStopped].into_iter())?;
-                VmCommand::RestoreInPlace { backup, disks: Vec::new(), start, operation }.into()
-            }
+            32..=38 => self.restore(state, vm, operation)?,
             39..=40 => {
                 OperationCommand::Cancel { operation: self.pick(state.open_operations())?.meta.id }
                     .into()
@@ -118,6 +125,12 @@ impl Operator {
             43 => TrashCommand::Purge { entry: self.pick(state.trash().entries())?.id }.into(),
             _ => self.restore_from_trash(state, operation)?.into(),
         })
+    }
+
+    fn restore(&mut self, state: &State, vm: VmId, operation: OperationId) -> Option<Command> {
+        let backup = self.pick(state.backups_of(vm))?.meta.id;
+        let start = self.pick([RestoreStart::Start, RestoreStart::LeaveStopped].into_iter())?;
+        Some(VmCommand::RestoreInPlace { backup, disks: Vec::new(), start, operation }.into())
     }
 
     fn restore_from_trash(

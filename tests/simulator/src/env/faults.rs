@@ -215,6 +215,25 @@ pub fn plan_for_data(rng: &mut SimRng, span: Range<Duration>, hosts: usize) -> V
     faults
 }
 
+/// Adds restores of the control plane, each of which misses a failover: a host is cut off after the
+/// backup, and returns with its older disks at the restore.
+pub fn add_missed_failovers(
+    faults: &mut Vec<Fault>,
+    rng: &mut SimRng,
+    span: Range<Duration>,
+    hosts: usize,
+) {
+    let mut until = span.start;
+    while until < span.end {
+        let at = until + rng.duration(LONG);
+        until = at + rng.duration(LONG.end / 2..LONG.end);
+        let host = rng.index(hosts);
+        for kind in [FaultKind::ClusterRestored, FaultKind::HostPartition { host }] {
+            faults.push(Fault { number: faults.len(), at, until, kind });
+        }
+    }
+}
+
 fn draw(rng: &mut SimRng, sort: u64, members: usize, hosts: usize) -> FaultKind {
     let target = match rng.below(3) {
         0 => FaultTarget::Leader,
