@@ -43,12 +43,21 @@ fn fixed_seeds_lose_no_data() {
 #[test]
 fn seeds_that_once_lost_data_lose_none() {
     let limits = CaseLimits { scenario: Scenario::Data, ..limits(Duration::from_secs(600)) };
-    // In order: a deleted VM returns after a restore, a pending one gets blank disks, a deletion
-    // meets a switchover, a restore forgets that a replica was passed over, a reinstalled source
-    // denies its handover, and a host that missed a failover overwrites the newer replica.
-    for seed in
-        [1_246_140_652, 1_246_140_710, 3_271_709_408, 3_271_709_187, 353_489_699, 2_626_772_604]
-    {
+    let seeds = [
+        1_246_140_652, // A deleted VM returns after a restore.
+        1_246_140_710, // A pending VM gets blank disks.
+        3_271_709_408, // A deletion meets a switchover.
+        3_271_709_187, // A restore forgets that a replica was passed over.
+        353_489_699,   // A reinstalled source denies its handover.
+        2_626_772_604, // A host that missed a failover overwrites the newer replica.
+        2_807_240_392, // A restore interrupts a deletion after a failover.
+        3_145_221_785, // A reinstalled host hides a VM that had left it.
+        1_051_742_181, // A former host brings a deleted VM back.
+        733_837_507,   // The number of an action is used again after a restore.
+        733_838_182,   // Disks from another host's trash overwrite the last replica.
+        3_907_340_091, // A late report lists a backup that was purged.
+    ];
+    for seed in seeds {
         let case = TestCase::new(seed, &limits);
         run(&case, TraceLog::default())
             .unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));

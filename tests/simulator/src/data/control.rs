@@ -84,6 +84,14 @@ impl DataWorld {
         for event in state.events().after(EventScope::Everything, before).into_iter().flatten() {
             self.ledger.summary.failovers += u64::from(event.kind == EventKind::VmFailedOver);
             self.ledger.summary.migrations += u64::from(event.kind == EventKind::VmMigrated);
+            // Only the admin can tell which copy is newer, and accepts the restore after this warning.
+            if let Some(ResourceId::Vm(vm)) = event.object
+                && event.message.contains("may be older than its replica")
+            {
+                for disk in self.hosts.iter_mut().filter_map(|host| host.files.disk(vm)) {
+                    disk.current_at = self.ledger.now;
+                }
+            }
             let operation = match event.object {
                 Some(ResourceId::Operation(id)) => state.operation(id),
                 _ => None,
