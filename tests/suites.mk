@@ -11,8 +11,8 @@ SEEDS ?= 200
 SECONDS ?= 600
 CLIENTS ?=
 FAULTS ?= all
-# The scenarios that sim runs: cluster, data or federation.
-SCENARIO ?= cluster data
+# The scenarios that sim runs: cluster, data, site or federation.
+SCENARIO ?= cluster data site
 # `BUG=ForgetVote` makes sim-bugs inject only that bug.
 BUG ?=
 # Commit that fresh checks out.
@@ -73,6 +73,10 @@ suite-sim-bugs: ## Inject known bugs one at a time and check that the simulator 
 	@packaging/setup.sh build
 	$(BUILD_SIMULATOR)
 	target/debug/novacron-sim-bugs $(BUG)
+
+suite-model: ## Check the lease protocol of two and three hosts exhaustively, also with injected bugs
+	@packaging/setup.sh build
+	$(CARGO) run --locked --config tests/simulator/optimize.toml --package novacron-model --features planted
 
 suite-chaos: dashboard ## Send random requests while killing processes; ROUNDS=50, SEED=n replays
 	@packaging/setup.sh build lab

@@ -9,7 +9,7 @@ use std::time::Duration;
 use novacron_daemon::config::ConfigError;
 use novacron_protocol::host::{HostCapacity, PoolCapacity};
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
-use novacron_protocol::vm::lease::HEARTBEAT_INTERVAL_MAX;
+use novacron_protocol::wire::agent::HEARTBEAT_INTERVAL_MAX;
 use novacron_protocol::{ByteCount, Labels, LocalName, Name, VcpuCount};
 use novacron_transport::pba::BandwidthCaps;
 use serde::{Deserialize, Deserializer, de};

@@ -4,6 +4,7 @@ pub(crate) mod bandwidth_caps;
 pub mod join;
 pub mod members;
 pub mod rpc;
+pub(crate) mod site_peers;
 pub mod throttle;
 mod trust;
 pub mod uplink;

@@ -1,5 +1,5 @@
-//! The journal, which is the agent's state on disk. It holds the VMs assigned to this host, and the
-//! progress of migrations and one-time actions such as snapshots.
+//! The journal, which is the agent's state on disk. It holds the VMs assigned to this host, the
+//! progress of migrations and one-time actions such as snapshots, and this host's votes on leases.
 //!
 //! The journal is a sled database with separate records for each VM. Each change is one atomic
 //! batch that increments a sequence number. The batch is fsynced before the agent acts on it.
@@ -29,15 +29,18 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use bincode::{Decode, Encode};
+use novacron_agent_core::site::SiteState;
 use novacron_agent_core::{JournalState, JournalUpdate};
 use novacron_daemon::encryption;
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::encoding::record::{self, RecordError};
 use novacron_protocol::identity::secret::SymmetricKey;
+use novacron_protocol::site::register::Register;
 use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::{Digest, VmId};
 use uuid::Uuid;
@@ -108,6 +111,8 @@ const VM: u8 = b'v';
 const COUNTS: u8 = b'c';
 const MIGRATION_OUTCOME: u8 = b'm';
 const OVERRIDE: u8 = b'o';
+const REGISTER: u8 = b'r';
+const SITE_NOTES: &[u8] = b"site";
 const STORE: &str = "store";
 const MARK: &str = "mark";
 const KEY_FILE: &str = "journal.key";
@@ -237,6 +242,10 @@ impl JournalStore {
         put_changes(&mut batch, COUNTS, &persisted.counts, &next.counts)?;
         put_changes(&mut batch, MIGRATION_OUTCOME, &persisted.outcomes, &next.outcomes)?;
         put_changes(&mut batch, OVERRIDE, &persisted.overrides, &next.overrides)?;
+        put_changes(&mut batch, REGISTER, &registers(persisted), &registers(next))?;
+        if next.site.notes != persisted.site.notes {
+            batch.insert(SITE_NOTES, record::encode(FORMAT, &next.site.notes)?);
+        }
         let header = JournalHeader {
             sequence: self.sequence + 1,
             digest: digest(next, signed)?,
@@ -249,6 +258,12 @@ impl JournalStore {
     fn unwritable(&self, error: &CodecError) -> JournalError {
         JournalError::Io { dir: self.dir.clone(), detail: error.to_string() }
     }
+}
+
+/// The lease registers, under ids of the type that record keys have.
+fn registers(journal: &JournalState) -> BTreeMap<VmId, &Register> {
+    let all = journal.site.registers.iter();
+    all.map(|(host, register)| (VmId::from_uuid(host.as_uuid()), register)).collect()
 }
 
 /// Adds the records of one `kind` that differ between `persisted` and `next` to `batch`.
@@ -327,6 +342,11 @@ fn load(
                     .ok_or_else(|| damaged(dir, format!("{KEY_FILE} does not decrypt VM {vm}")))?;
                 signed.vms.insert(vm, plain);
             }
+            (SITE_NOTES, _) => Arc::make_mut(&mut journal.site).notes = decode(dir, &value)?,
+            ([REGISTER, ..], Some(_)) => {
+                let register: Register = decode(dir, &value)?;
+                Arc::make_mut(&mut journal.site).registers.insert(register.record.host, register);
+            }
             ([COUNTS, ..], Some(vm)) => _ = journal.counts.insert(vm, decode(dir, &value)?),
             ([OVERRIDE, ..], Some(vm)) => _ = journal.overrides.insert(vm, decode(dir, &value)?),
             ([MIGRATION_OUTCOME, ..], Some(vm)) => {
@@ -372,7 +392,12 @@ fn read_mark(dir: &Path) -> Result<Option<u64>, JournalError> {
 
 fn digest(journal: &JournalState, signed: &SignedDesiredSet) -> Result<Digest, CodecError> {
     let per_vm = (&journal.counts, &journal.outcomes, &journal.overrides);
-    Ok(Digest::of(&codec::encode(&(&signed.header, &signed.vms, per_vm))?))
+    let mut bytes = codec::encode(&(&signed.header, &signed.vms, per_vm))?;
+    // A journal of release 0.2.0 has nothing about the site.
+    if *journal.site != SiteState::default() {
+        bytes.extend(codec::encode(&(&journal.site.registers, &journal.site.notes))?);
+    }
+    Ok(Digest::of(&bytes))
 }
 
 fn key(kind: u8, vm: VmId) -> Vec<u8> {

@@ -21,6 +21,7 @@ mod saved_guest;
 mod schedules;
 mod shutdown;
 mod snapshots;
+mod standby;
 mod traces;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +34,17 @@ use executor::Executor;
 use input::LoopInput;
 use journal_writer::JournalWriter;
 use lease::LeaseHolder;
+use novacron_agent_core::site::SiteOptions;
 use novacron_agent_core::{HostReconciler, TaskOutcome};
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
+use novacron_protocol::site::lease::WITH_WATCHDOG;
 use novacron_protocol::storage::pool::PoolReport;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Generation, HostId, MemberId, Name, VmId};
+use novacron_protocol::wire::site::SiteMessage;
+use novacron_protocol::{Generation, HostId, MemberId, Millis, Name, VmId};
 use novacron_repository::access::StepServer;
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
@@ -49,8 +53,10 @@ use replica_tracker::ReplicationTracker;
 use reporter::Reporter;
 use schedules::{ScheduleRunner, VmActions};
 use shutdown::ShutdownDriver;
+use standby::StandbyStock;
 use tokio::sync::{mpsc, oneshot, watch};
 use traces::TaskTraces;
+use uuid::Uuid;
 
 use crate::backup::restore::Restorer;
 use crate::backup::runner::BackupRunner;
@@ -58,6 +64,7 @@ use crate::config::Config;
 use crate::control::bandwidth_caps::CappedLink;
 use crate::control::members::{MembersError, MembersFile};
 use crate::control::rpc::{LoopQuery, RpcHandler};
+use crate::control::site_peers::SitePeers;
 use crate::control::throttle::LinkThrottle;
 use crate::control::uplink::Uplink;
 use crate::files::make_dir;
@@ -176,7 +183,11 @@ pub async fn run_with(
         migration_cache.clone(),
         migrations_tx,
     );
-    uplink.receive(inbound, replica_store.clone(), Arc::clone(&images));
+    let (site_peers, site_rx) = SitePeers::new(uplink.endpoint().clone());
+    site_peers.sync(found.desired.site.as_deref());
+    uplink.receive(inbound, replica_store.clone(), Arc::clone(&images), site_peers.clone());
+    let downloads = needs_images.then(|| (Arc::clone(&images), uplink.blobs()));
+    let stock = StandbyStock::start(downloads, replica_store.watch());
     let replicator =
         Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx.clone());
     let shutdown = ShutdownDriver {
@@ -188,9 +199,7 @@ pub async fn run_with(
     let stop = async move {
         stop.await;
         // The instances of a cloud host do not depend on this machine.
-        if needs_images {
-            Box::pin(shutdown.run()).await;
-        }
+        Box::pin(shutdown.run(needs_images)).await;
     };
     let replication =
         ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.statuses());
@@ -217,12 +226,15 @@ pub async fn run_with(
         tokio::spawn(traces::upload(spans, uplink.links()));
     }
     let mut lease =
-        LeaseHolder::open(&config, needs_images).map_err(|error| io(&data_dir, error))?;
-    let mut core = HostReconciler::new(clock::since_boot(), found);
+        LeaseHolder::open(&config, host_id, needs_images).map_err(|error| io(&data_dir, error))?;
+    let options = SiteOptions {
+        inherited: lease.held(),
+        lease_min: if config.watchdog.is_some() { WITH_WATCHDOG } else { Millis::ZERO },
+        heartbeat_interval: config.heartbeat_interval(),
+        ..SiteOptions::new(host_id, Uuid::new_v4().as_u64_pair().1, wall.timestamp())
+    };
+    let mut core = HostReconciler::new(clock::since_boot(), found, options);
     core.await_desired_set(clock::since_boot());
-    if let Some(renewed_at) = lease.renewed_at() {
-        core.handle_lease(clock::since_boot(), renewed_at);
-    }
     // The lease file lists the VMs to kill if this host's lease expires. Rebuild that list from the
     // agent's saved state. The previous agent process may have exited between saving its state and
     // updating the list.
@@ -258,7 +270,11 @@ pub async fn run_with(
         files,
         usage: collector.usage(),
         reporter: Reporter::default(),
-        link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps, &throttle)),
+        link: None,
+        throttle,
+        site_peers,
+        site_rx,
+        stock,
         host_info: None,
         inventory: None,
         described: false,
@@ -320,9 +336,13 @@ struct Agent {
     gauge: DiskGauge,
     usage: SharedUsage,
     reporter: Reporter,
-    /// The generation of the desired state whose foreign clusters the endpoint trusts.
+    site_peers: SitePeers,
+    site_rx: mpsc::Receiver<(HostId, SiteMessage)>,
+    stock: StandbyStock,
+    throttle: Arc<LinkThrottle>,
+    /// The generation of the desired state whose site and foreign clusters the endpoint trusts.
     trusted_at: Option<Generation>,
-    /// Limits the bandwidth used between this host and the control plane. `None` if no limit is
+    /// Limits the bandwidth used between this host and the control plane. `None` until a limit is
     /// configured.
     link: Option<CappedLink>,
     /// Description of this host's resources, reported to the control plane. `None` until the

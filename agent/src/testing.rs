@@ -84,5 +84,6 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         ports: Vec::new(),
         cluster_move: None,
         claim: None,
+        failover: None,
     }
 }

@@ -19,6 +19,7 @@ mod network;
 pub(crate) mod operation;
 mod resource;
 mod scheduling;
+mod site;
 mod storage;
 pub(crate) mod vm;
 
@@ -84,6 +85,9 @@ enum Command {
     /// Manage hypervisor hosts
     #[command(subcommand)]
     Host(host::HostCommand),
+    /// Manage sites: groups of hosts that keep running and fail over without the uplink
+    #[command(subcommand)]
+    Site(site::SiteCommand),
     /// Control automatic VM failover (high availability)
     #[command(subcommand)]
     Ha(cluster::ha::HaCommand),
@@ -241,12 +245,16 @@ impl Command {
     fn local_requests(&self) -> CliResult<Vec<LocalRequest>> {
         let requests = match self {
             Self::Vm(command) => command.local_requests(),
+            Self::Host(host::HostCommand::List(_)) => Some(vec![LocalRequest::Site]),
+            Self::Host(host::HostCommand::ConfirmDown { host, all: false }) => {
+                Some(vec![LocalRequest::TakeOver { host: host.clone() }])
+            }
             _ => None,
         };
         requests.ok_or_else(|| {
             CliError::new("this command is not available with --local").hint(
                 "--local supports `vm list`, `start`, `stop`, `restart`, `pause`, `resume`, \
-                 `reset` and `console`",
+                 `reset` and `console`, and `host list` and `confirm-down`",
             )
         })
     }
@@ -264,6 +272,7 @@ impl Command {
             Self::Network(command) => network::managed::run(invocation, command),
             Self::Image(command) => image::run(invocation, command),
             Self::Host(command) => host::run(invocation, command),
+            Self::Site(command) => site::run(invocation, command),
             Self::Rebalance(command) => scheduling::rebalance::run(invocation, command),
             Self::Ha(command) => cluster::ha::run(invocation, command),
             Self::Chaos(command) => cluster::chaos::run(invocation, command),

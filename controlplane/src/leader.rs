@@ -1,4 +1,4 @@
-//! The leader's event loop. It processes agent messages, grants host leases, runs the controllers,
+//! The leader's event loop. It processes agent messages, runs the controllers,
 //! sends each host its desired state and updates the Raft membership.
 //!
 //! All decisions are made in `novacron-controlplane-core`; this loop only does the I/O.
@@ -11,13 +11,13 @@ use futures_util::future::join_all;
 use novacron_controlplane_core::command::{ClusterCommand, VmCommand};
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
-use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::controllers::membership::MembershipStep;
+use novacron_controlplane_core::controllers::site::ReleaseRequest;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::store::Store;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::{Clock, trace};
-use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::host::HostInventory;
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::TrafficClass;
@@ -29,7 +29,6 @@ use novacron_protocol::wire::telemetry::trace::VmTrace;
 use novacron_protocol::{Generation, HostId, LogIndex, MemberId, Term};
 use novacron_transport::{ClusterAuthority, Session, SessionError};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::Span;
 
@@ -52,13 +51,7 @@ const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// Time to wait for a controller's command to be applied. After a timeout, the next reconciliation
 /// pass proposes the command again if it is still needed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Timeout for a quorum to confirm leadership: several intercontinental round trips.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Minimum interval between confirmations, so that the heartbeats of a large fleet share them.
-const CONFIRMATION_PAUSE: Duration = Duration::from_millis(20);
-/// Maximum number of desired sets signed per pass, so that a new leader keeps renewing leases.
+/// Maximum number of desired sets signed per pass, so that a new leader keeps answering heartbeats.
 const DESIRED_SETS_PER_PASS: usize = 512;
 
 /// A message from an agent, with the host and session that it came from.
@@ -113,12 +106,8 @@ struct LeaderTerm<'a> {
     /// Hosts whose desired state could not be sent. They are tried again at `retry_at`.
     deferred: BTreeSet<HostId>,
     retry_at: Instant,
-    /// The earliest time for the next leadership check.
-    confirm_at: Instant,
-    /// The running task, if any, that asks a Raft quorum whether this member is still the leader.
-    confirming: JoinSet<bool>,
-    /// Set when an agent's message requires the controllers to run. A heartbeat that only renews a
-    /// lease does not set it.
+    /// Set when an agent's message requires the controllers to run. A heartbeat of a connected
+    /// host does not set it.
     needs_reconcile: bool,
 }
 
@@ -155,8 +144,6 @@ impl LeaderLoop {
                 sending: BTreeSet::new(),
                 deferred: BTreeSet::new(),
                 retry_at: Instant::now(),
-                confirm_at: Instant::now(),
-                confirming: JoinSet::new(),
                 needs_reconcile: false,
             };
             term.run(&mut inbox, &mut status).await;
@@ -216,24 +203,17 @@ impl LeaderTerm<'_> {
             let spans = placement_spans(&state, &commands);
             self.handle_agents_during(self.leader.propose(commands), inbox).await;
             drop(spans);
-            if let Some(confirmed) = self.confirming.try_join_next() {
-                self.grant_leases(confirmed.unwrap_or(false));
-            }
             // A pass without commands has not waited for anything.
             tokio::task::yield_now().await;
-            let reconcile_at = Instant::now() + self.idle_time(&state);
+            let reconcile_at = Instant::now() + self.idle_time();
             // Agent heartbeats alone do not trigger a reconciliation pass, because a thousand hosts
             // send a thousand heartbeats per second.
             while !self.needs_reconcile {
-                self.confirm();
                 tokio::select! {
                     () = sleep_until(reconcile_at) => break,
                     _ = states.changed() => break,
                     _ = progress.changed() => break,
                     _ = status.changed() => break,
-                    Some(confirmed) = self.confirming.join_next() => {
-                        self.grant_leases(confirmed.unwrap_or(false));
-                    }
                     message = inbox.recv() => match message {
                         Some(message) => self.handle_agent_event(message),
                         None => return,
@@ -248,15 +228,11 @@ impl LeaderTerm<'_> {
 
     fn handle_agent_event(&mut self, event: AgentEvent) {
         let now = self.leader.clock.now();
-        let is_connected = |state: &State| {
-            let host = state.host(event.host);
-            host.is_none_or(|host| host.status.connectivity == Connectivity::Connected)
-        };
-        let is_heartbeat = matches!(event.message, AgentMessage::Heartbeat(_));
-        self.needs_reconcile |= !is_heartbeat || !is_connected(&self.leader.raft.state().borrow());
+        self.needs_reconcile |= !matches!(event.message, AgentMessage::Heartbeat(_));
         match event.message {
             AgentMessage::Heartbeat(heartbeat) => {
-                self.fleet.handle_heartbeat(now, event.host, event.session, &heartbeat);
+                self.fleet.handle_heartbeat(now, event.host);
+                self.acknowledge(event.host, event.session, &heartbeat);
             }
             AgentMessage::Inventory(inventory) => {
                 self.fleet.handle_inventory(now, event.host, *inventory);
@@ -270,15 +246,12 @@ impl LeaderTerm<'_> {
 
     /// Returns whether this member has been the Raft leader without interruption since this event
     /// loop started.
-    ///
-    /// A changed term means that another member may have been the leader in between. That member
-    /// may have granted leases to hosts, and this loop has no record of them.
     fn is_current(&self, status: RaftStatus) -> bool {
         status.ready && status.term == self.term
     }
 
     /// Awaits `work` while handling agent messages, so that a slow Raft commit does not delay the
-    /// renewal of host leases.
+    /// answers to heartbeats.
     async fn handle_agents_during(
         &mut self,
         work: impl Future<Output = ()>,
@@ -286,47 +259,25 @@ impl LeaderTerm<'_> {
     ) {
         let mut work = std::pin::pin!(work);
         loop {
-            self.confirm();
             tokio::select! {
                 () = &mut work => return,
                 Some(message) = inbox.recv() => self.handle_agent_event(message),
-                Some(confirmed) = self.confirming.join_next() => {
-                    self.grant_leases(confirmed.unwrap_or(false));
-                }
             }
         }
     }
 
-    /// Starts a leadership check if any host is waiting for its lease to be renewed. Before
-    /// renewing a lease, this member needs a Raft quorum to confirm that it is still the leader.
-    fn confirm(&mut self) {
-        if self.fleet.leases().poll_confirmation() {
-            let (raft, at) = (self.leader.raft.clone(), self.confirm_at.max(Instant::now()));
-            self.confirm_at = at + CONFIRMATION_PAUSE;
-            self.confirming.spawn(async move {
-                sleep_until(at).await;
-                confirmed(raft).await
-            });
-        }
-    }
-
-    /// Renews host leases after a leadership check. `confirmed` tells whether a Raft quorum still
-    /// accepts this member as its leader; if not, no lease is renewed.
-    ///
-    /// A host requests a renewal by sending a heartbeat. Only heartbeats that arrived before the
-    /// check started are answered.
-    fn grant_leases(&mut self, confirmed: bool) {
-        if !confirmed || !self.is_current(*self.leader.raft.status().borrow()) {
-            self.fleet.leases().handle_unconfirmed();
-            return;
-        }
+    /// Answers a heartbeat on its own session. On another, the host may have rebooted and reset the
+    /// clock to which the answer refers.
+    fn acknowledge(&mut self, id: HostId, session: u64, heartbeat: &Heartbeat) {
         let state = self.leader.raft.state().borrow().clone();
-        for LeaseGrant { host, session, sent } in self.fleet.leases().handle_confirmed(&state) {
-            let live = self.leader.peers.session(Peer::Host(host));
-            let Some(session) = live.filter(|live| live.stable_id() == session) else { continue };
-            if let Err(error) = session.try_send(TrafficClass::Lease, &ToAgent::Lease { sent }) {
-                tracing::debug!(%host, %error, "cannot send a lease renewal");
-            }
+        let Some(host) = state.host(id) else { return };
+        self.needs_reconcile |= !host.is_connected();
+        let live = self.leader.peers.session(Peer::Host(id)).filter(|it| it.stable_id() == session);
+        if let Some(session) = live.filter(|_| state.acknowledges(host, heartbeat.generation)) {
+            let answer =
+                ToAgent::Acknowledged { sent: heartbeat.sent, stored: host.status.last_event };
+            // The next heartbeat gets another answer.
+            let _ = session.try_send(TrafficClass::Lease, &answer);
         }
     }
 
@@ -341,6 +292,13 @@ impl LeaderTerm<'_> {
         self.leader.raft.step_membership_if(state, |step| self.keeps_data(state, step));
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
         let mut commands = self.fleet.reconcile(clock.now(), clock.timestamp(), state);
+        for ReleaseRequest { voter, host, generation } in self.fleet.take_release_requests() {
+            if let Some(session) = self.leader.peers.session(Peer::Host(voter)) {
+                // The controller repeats its request.
+                let _ =
+                    session.try_send(TrafficClass::Lease, &ToAgent::Release { host, generation });
+            }
+        }
         if !clock.is_following() {
             // This member has not compared its clock with the others' yet.
             commands
@@ -370,8 +328,8 @@ impl LeaderTerm<'_> {
 
     /// Returns the time until the next reconciliation pass is due, if no event triggers one
     /// earlier.
-    fn idle_time(&self, state: &State) -> Duration {
-        let next = self.fleet.poll_timeout(state).unwrap_or(Duration::MAX);
+    fn idle_time(&self) -> Duration {
+        let next = self.fleet.poll_timeout().unwrap_or(Duration::MAX);
         next.saturating_sub(self.leader.clock.now())
             .clamp(Duration::from_millis(10), RECONCILE_INTERVAL_MAX)
     }
@@ -411,16 +369,6 @@ impl LeaderTerm<'_> {
         }
         self.needs_reconcile |= !self.sending.is_empty() || !self.outdated.is_empty();
     }
-}
-
-/// Asks a quorum to confirm this member's leadership, then waits until all entries committed so far
-/// are applied. Returns `false` on failure or timeout.
-async fn confirmed(raft: RaftHandle) -> bool {
-    let confirmed = async {
-        let index = raft.read_index().await.ok()?;
-        raft.state().wait_for(|state| state.applied() >= index).await.ok().map(drop)
-    };
-    timeout(CONFIRMATION_TIMEOUT, confirmed).await.ok().flatten().is_some()
 }
 
 /// Starts a span for each placement that belongs to a traced operation.
@@ -474,6 +422,15 @@ fn send_desired_set(
                 return true;
             }
         }
+    }
+    let mut is_locked = false;
+    set.standby.retain_mut(|vm| {
+        let opened = keyring.open_vm(vm);
+        is_locked |= matches!(opened, Err(KeyringError::Locked(_)));
+        opened.is_ok()
+    });
+    if is_locked {
+        return false;
     }
     for pool in &mut set.pools {
         match keyring.open_pool(pool) {

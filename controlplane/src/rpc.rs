@@ -4,3 +4,4 @@ pub mod admission;
 pub mod bandwidth_profile;
 pub mod sessions;
 pub mod site_links;
+mod witness;

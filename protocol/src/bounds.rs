@@ -23,6 +23,7 @@ use crate::scheduling::host_group::HostGroupSpec;
 use crate::scheduling::policy::{SchedulingPolicySpec, ScoreWeights};
 use crate::scheduling::rebalance::RebalancerSettings;
 use crate::scheduling::rules::{AffinityRule, PlacementRules, SpreadRule};
+use crate::site::{FailoverTimers, SiteSpec};
 use crate::storage::pool::{PoolBackend, PoolSettings};
 use crate::storage::replica::ReplicationInterval;
 use crate::types::bound::{Bound, Limited, between, line};
@@ -151,6 +152,16 @@ crate::bounds! {
         cooldown: between(SECOND, 30 * DAY.0),
         windows: between(0, 8),
         bandwidth: between(1_000, Bitrate::gbit(10_000)),
+    };
+    SiteSpec {
+        description: line(0, limits::TEXT_LEN_MAX),
+        time_zone: syntax::ANY.format("time-zone"),
+        maintenance_windows: between(0, 8),
+        link_caps: line(1, limits::TEXT_LEN_MAX),
+    } nested [failover];
+    FailoverTimers {
+        lease: between(limits::LEASE_MIN, limits::LEASE_MAX),
+        startup_grace: between(0, limits::STARTUP_GRACE_MAX),
     };
     WhatIfAddition { count: between(1, limits::WHAT_IF_VMS_MAX) };
 

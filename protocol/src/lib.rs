@@ -21,6 +21,7 @@ pub mod network;
 pub mod planted;
 pub mod schedule;
 pub mod scheduling;
+pub mod site;
 pub mod storage;
 pub mod types;
 pub mod version;

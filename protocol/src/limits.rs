@@ -129,7 +129,7 @@ pub const BLOB_UPLOADS_RETAINED: usize = CHUNKS_MAX + 1;
 /// Maximum number of images in a cluster.
 pub const IMAGES_MAX: usize = 10_000;
 /// Maximum number of valid join tokens.
-pub const TOKENS_MAX: usize = 1_000;
+pub const TOKENS_MAX: usize = 5_000;
 /// Maximum number of peer clusters, and of peer tokens.
 pub const PEERS_MAX: usize = 64;
 /// Maximum number of projects that one peer cluster is granted.
@@ -196,7 +196,7 @@ pub const TRASH_LISTING_BYTES_MAX: usize = 64 << 10;
 pub const TRASH_PURGES_MAX: usize = 256;
 /// Longest time for which the trash keeps deleted data.
 pub const TRASH_RETENTION_MAX: Millis = Millis(365 * 86_400_000);
-/// Maximum number of storage pools in a cluster.
+/// Maximum number of storage pools in a site, counting those that belong to no site.
 pub const POOLS_MAX: usize = 64;
 /// Maximum length in bytes of a host's explanation why it cannot use a pool.
 pub const POOL_MESSAGE_LEN_MAX: usize = 384;
@@ -214,7 +214,7 @@ pub const PLATFORM_NAMES_MAX: usize = 192;
 pub const MACHINE_ALIASES_MAX: usize = 16;
 /// Maximum length of a disk serial number, set by virtio-blk.
 pub const DISK_SERIAL_LEN_MAX: usize = 20;
-/// Maximum number of managed networks.
+/// Maximum number of managed networks in a site, counting those that belong to no site.
 pub const MANAGED_NETWORKS_MAX: usize = 200;
 /// Maximum number of a network's projects and port forwards, and of a subnet's excluded ranges and
 /// reservations.
@@ -281,7 +281,7 @@ pub const SECRET_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of secrets in a cluster.
 pub const SECRETS_MAX: usize = 2_000;
 /// Backup repositories per cluster.
-pub const REPOSITORIES_MAX: usize = 1_000;
+pub const REPOSITORIES_MAX: usize = 10_000;
 /// Running and waiting maintenance tasks per repository.
 pub const MAINTENANCE_QUEUE_MAX: usize = 16;
 /// Maximum number of data keys: the current one and those that still encrypt values.
@@ -337,6 +337,25 @@ pub const NVRAM_BYTES_MAX: usize = 64 << 20;
 pub const CONSOLES_PER_HOST_MAX: usize = 64;
 /// Maximum concurrent VM exports per host. Each needs space for a copy of the VM's disks.
 pub const EXPORTS_PER_HOST_MAX: usize = 2;
+/// Space in a host's desired state for its view of the site and the failover plans of its VMs.
+pub const DESIRED_SITE_BYTES_MAX: u64 = 512 << 10;
+/// Maximum number of sites.
+pub const SITES_MAX: usize = 5_000;
+/// Maximum number of managed networks, and of storage pools, in all sites together.
+pub const SITE_OBJECTS_MAX: usize = 20_000;
+/// Maximum number of voters on a host's lease, including the host itself.
+pub const SITE_VOTERS_MAX: usize = 5;
+/// Shortest lease. A quarter of it must hold a round trip to the witness.
+pub const LEASE_MIN: Millis = Millis(3_000);
+/// Longest lease.
+pub const LEASE_MAX: Millis = Millis(600_000);
+/// Longest time that a site may wait for a host after booting.
+pub const STARTUP_GRACE_MAX: Millis = Millis(3_600_000);
+/// Maximum number of VMs in a lease record, so that a proposal fits into a Raft entry. The control
+/// plane fails over a host's further VMs.
+pub const LEASE_RECORD_VMS_MAX: usize = 768;
+/// Maximum number of a host's offline events in one report.
+pub const SITE_EVENTS_PER_REPORT_MAX: usize = 32;
 /// Maximum number of hosts in its site that a host asks for an image.
 pub const SITE_PEERS_MAX: usize = 16;
 /// Maximum number of concurrent serial and VNC sessions that one control-plane member proxies.

@@ -30,9 +30,8 @@ pub enum InjectedBug {
     /// Injected bug: WAL recovery mistakes the last complete write for a torn write and discards
     /// it.
     TruncateCommitted,
-    /// Injected bug: the leader renews a host's lease before the host has learned that its VMs
-    /// failed over.
-    GrantLeaseTwice,
+    /// Injected bug: a voter grants a lease that it has voted to revoke.
+    GrantRevokedLease,
     /// Injected bug: during a rolling upgrade, the leader proposes commands that members on the
     /// older release cannot decode.
     WriteTooNew,
@@ -50,11 +49,24 @@ pub enum InjectedBug {
     KeepFutureTime,
     /// Injected bug: a restored cluster gives a VM to the first host that reports it.
     TrustFirstHost,
+    /// Injected bug: a reinstalled host or a restored control plane votes in place of its former self.
+    VoteAfterAmnesia,
+    /// Injected bug: a host relies on the voters that it has proposed before they are decided.
+    TrustProposedVoters,
+    /// Injected bug: a voter revokes a lease that has not expired.
+    RevokeEarly,
 }
 
 impl InjectedBug {
     pub const ALL: [Self; Self::VARIANTS.len()] =
         *Self::VARIANTS.first_chunk().expect("same length");
+    /// The bugs that the model checker must find too.
+    pub const IN_LEASE_PROTOCOL: [Self; 4] = [
+        Self::GrantRevokedLease,
+        Self::VoteAfterAmnesia,
+        Self::TrustProposedVoters,
+        Self::RevokeEarly,
+    ];
 }
 
 static INJECTED: AtomicU8 = AtomicU8::new(0);

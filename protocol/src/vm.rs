@@ -13,7 +13,6 @@ mod console;
 mod device;
 mod guest;
 pub mod guest_access;
-pub mod lease;
 mod pin;
 mod platform;
 mod policy;

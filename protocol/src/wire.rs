@@ -6,6 +6,7 @@
 //! | [`join`] | joining node and member | a separate ALPN that needs no client certificate |
 //! | [`agent`] | agent and member | one long-lived stream per traffic class (send priority) |
 //! | [`desired`], [`signed`] | agent and leader | parts of [`agent`] messages |
+//! | [`site`] | hosts of a site, and members | frames in traffic class `lease` |
 //! | [`site_link`] | agent and leader | parts of [`agent`] messages |
 //! | [`member`] | two members | long-lived streams and RPCs |
 //! | [`raft`] | two members | frames in traffic class `lease` |
@@ -28,6 +29,7 @@ pub mod local;
 pub mod member;
 pub mod raft;
 pub mod signed;
+pub mod site;
 pub mod site_link;
 pub mod telemetry;
 pub mod upgrade;

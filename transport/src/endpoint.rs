@@ -386,6 +386,7 @@ impl EndpointContext {
     /// Describes a node of this cluster. `None` is any member.
     fn expect(&self, peer: Option<Peer>) -> ExpectedServer {
         match peer {
+            Some(Peer::Host(host)) => ExpectedServer::Host(Arc::clone(&self.identity), host),
             Some(peer) => ExpectedServer::Peer(self.identity.current(), peer),
             None => ExpectedServer::AnyMember(self.identity.current()),
         }

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::types::backoff::Backoff;
-use novacron_protocol::vm::lease;
-use novacron_protocol::wire::agent::ReconnectWindow;
+use novacron_protocol::wire::agent::{
+    HEARTBEAT_INTERVAL_MAX, IDLE_HEARTBEAT_INTERVALS, ReconnectWindow,
+};
 use novacron_protocol::{DialAddress, MemberId};
 use novacron_transport_core::link::{LinkAction, LinkPriority, ReconnectingLink};
 use parking_lot::Mutex;
@@ -40,7 +41,7 @@ pub enum LinkEvent {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReconnectPacing {
     pub window: ReconnectWindow,
-    /// Whether any VM on the host stops if the leader does not answer its heartbeats.
+    /// Whether the host needs the control plane as its witness, or has a VM that stops without it.
     pub holds_lease: bool,
     /// The leader, if the host knows one. Otherwise every member is dialled as if it led.
     pub leader: Option<MemberId>,
@@ -50,7 +51,7 @@ impl ReconnectPacing {
     /// Returns the number of heartbeat `interval`s from one heartbeat of this host to the next.
     /// The leader waits for at least the reconnection window before it declares a host disconnected.
     pub fn intervals_per_heartbeat(self, interval: Duration) -> u32 {
-        let usual = (interval * lease::INTERVALS_WITHOUT_LEASE).min(lease::HEARTBEAT_INTERVAL_MAX);
+        let usual = (interval * IDLE_HEARTBEAT_INTERVALS).min(HEARTBEAT_INTERVAL_MAX);
         let longest = usual.max(self.window.duration() / 4);
         if self.holds_lease { 1 } else { (longest.div_duration_f64(interval) as u32).max(1) }
     }

@@ -16,6 +16,8 @@ use novacron_protocol::vm::{LocalOverride, OneShotAction, OneShotKind};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{Generation, VmId};
 
+use crate::site::{SiteState, assigned_vm};
+
 /// Result of validating a [`DesiredSet`], the list of VMs that the control plane assigns to this
 /// host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub enum DesiredRejection {
     Conflict(Generation),
     #[error("VM assignments of generation {0} are not sorted by id or list an id twice")]
     Unsorted(Generation),
+    #[error("the control plane does not know yet that this host has taken over VM {0}")]
+    UnawareOfTakeover(VmId),
 }
 
 /// The agent state that must survive a restart.
@@ -49,6 +53,7 @@ pub struct JournalState {
     /// Active local overrides: power states requested on this host instead of through the control
     /// plane.
     pub overrides: BTreeMap<VmId, LocalOverride>,
+    pub site: Arc<SiteState>,
 }
 
 /// Records which requested restarts and one-time actions (such as a reset or snapshot) a VM has
@@ -102,6 +107,8 @@ pub struct JournalUpdate {
     pub counts: BTreeMap<VmId, VmProgress>,
     pub outcomes: BTreeMap<VmId, MigrationOutcome>,
     pub overrides: BTreeMap<VmId, LocalOverride>,
+    /// The new state of the site, if it changed.
+    pub site: Option<Arc<SiteState>>,
 }
 
 impl JournalState {
@@ -110,9 +117,12 @@ impl JournalState {
         self.counts.extend(&change.counts);
         self.outcomes.extend(change.outcomes.clone());
         self.overrides.extend(&change.overrides);
+        if let Some(site) = &change.site {
+            self.site = Arc::clone(site);
+        }
         if let Some(desired) = &change.desired {
             self.desired = (**desired).clone();
-            self.counts.retain(|vm, _| contains_vm(desired, *vm));
+            self.counts.retain(|vm, _| assigned_vm(desired, *vm).is_some());
             self.outcomes.retain(|vm, _| contains_vm(desired, *vm));
         }
         let desired = &self.desired;
@@ -145,6 +155,7 @@ pub fn validate_set(
         return Ok(Acceptance::Accepted);
     }
     let is_sorted = offered.vms.is_sorted_by(|a, b| a.id < b.id)
+        && offered.standby.is_sorted_by(|a, b| a.id < b.id)
         && offered.replicas.is_sorted_by(|a, b| a.vm < b.vm);
     match generation.cmp(&current.generation) {
         Less => Err(DesiredRejection::Stale { offered: generation, current: current.generation }),
@@ -158,8 +169,7 @@ pub fn validate_set(
 /// Returns whether `local_override`, a power state requested directly on this host, still applies.
 /// It expires when the control plane sends a new revision of the VM's desired state.
 pub(crate) fn override_applies(set: &DesiredSet, vm: VmId, local_override: &LocalOverride) -> bool {
-    let at = set.vms.binary_search_by_key(&vm, |entry| entry.id);
-    at.is_ok_and(|at| set.vms[at].revision == local_override.revision)
+    assigned_vm(set, vm).is_some_and(|vm| vm.revision == local_override.revision)
 }
 
 /// Returns whether the sorted `set` contains `vm`.

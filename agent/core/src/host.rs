@@ -6,7 +6,7 @@
 //! A task, such as starting a VM, can change a domain during a poll. The poll's result for a VM is
 //! therefore ignored if the poll began before that VM's last task finished.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,24 +14,27 @@ use std::time::Duration;
 use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{LocalOverride, OnDisconnect, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{LocalOverride, StopMode, TargetState, VmState};
 use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
+use novacron_protocol::wire::site::SiteReport;
 use novacron_protocol::{Digest, Generation, HostId, VmId};
 
 use crate::desired::{
     Acceptance, DesiredRejection, JournalState, JournalUpdate, VmProgress, contains_vm,
     override_applies, validate_set,
 };
-use crate::lease::HostLease;
+use crate::site::{SiteMember, SiteOptions};
 use crate::vm::transition::VmPhase;
 use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmTask};
 
 mod copies;
+mod lease;
 mod poll;
 mod scheduled;
 mod shutdown;
 mod start_order;
+mod takeover;
 
 use poll::HypervisorPoller;
 use shutdown::HostShutdown;
@@ -62,8 +65,10 @@ pub enum HostAction {
 #[derive(Debug)]
 pub struct HostReconciler {
     /// The VMs assigned to this host and their desired states, as saved in the journal.
+    assigned: Arc<DesiredSet>,
+    /// `assigned`, after the takeovers of which it does not know.
     desired: Arc<DesiredSet>,
-    /// Newer VM assignments from the control plane. They replace `desired` after they are written
+    /// Newer VM assignments from the control plane. They replace `assigned` after they are written
     /// to the journal.
     incoming: Option<Arc<DesiredSet>>,
     vms: BTreeMap<VmId, ManagedVm>,
@@ -75,7 +80,14 @@ pub struct HostReconciler {
     poller: HypervisorPoller,
     start_sequence: StartSequence,
     shutdown: Option<HostShutdown>,
-    lease: HostLease,
+    site: SiteMember,
+    site_report: SiteReport,
+    /// The value of `version` when the site was last told about the VMs.
+    site_version: Option<u64>,
+    /// The VMs of other hosts whose images and replicas this host has.
+    stocked: BTreeSet<VmId>,
+    /// Send time of the latest heartbeat that the leader acknowledged; initially the start time.
+    last_contact: Duration,
     /// Earliest time at which a VM must stop unless the lease is renewed.
     lease_ends: Option<Duration>,
     /// Time until which reconciliation is suspended. Reconciliation resumes earlier if the control
@@ -91,8 +103,6 @@ struct ManagedVm {
     /// Hypervisor polls up to this sequence number are ignored for this VM. They began before the
     /// VM's latest task started or finished, so their results may be stale.
     last_task_poll: u64,
-    /// Time at which the VM began to require the host's lease, if it previously needed none.
-    protected_since: Option<Duration>,
     restore: Option<Box<ObservedRestore>>,
 }
 
@@ -103,6 +113,13 @@ pub enum OverrideRejection {
     Unknown,
     #[error("the VM is being deleted")]
     Deleting,
+    #[error(
+        "the VM may be running on another host: this one has no lease. If the other hosts of the \
+         site are off, run `novacron --local host confirm-down HOST` for each"
+    )]
+    NoLease,
+    #[error("the VM's `on_disconnect` policy keeps it off until the control plane is reachable")]
+    Disconnected,
 }
 
 /// Hypervisor poll interval while a guest shuts down. It is short so that a lost libvirt event
@@ -115,8 +132,9 @@ const STARTUP_HOLD: Duration = Duration::from_secs(5);
 
 impl HostReconciler {
     /// Creates a reconciler from the journal. Its first action is to poll the hypervisor.
-    pub fn new(now: Duration, journal: JournalState) -> Self {
+    pub fn new(now: Duration, journal: JournalState, options: SiteOptions) -> Self {
         let mut host = Self {
+            assigned: Arc::default(),
             desired: Arc::default(),
             incoming: None,
             vms: BTreeMap::new(),
@@ -126,29 +144,19 @@ impl HostReconciler {
             poller: HypervisorPoller::new(now),
             start_sequence: StartSequence::new(&journal.desired),
             shutdown: None,
-            lease: HostLease::new(now),
+            site: SiteMember::new(now, options, journal.site),
+            site_report: SiteReport::default(),
+            site_version: None,
+            stocked: BTreeSet::new(),
+            last_contact: now,
             lease_ends: None,
             hold_until: None,
             health: HypervisorHealth::Ready,
             version: 0,
         };
-        host.apply_desired(Arc::new(journal.desired), &journal.counts, &journal.outcomes);
+        host.assign(Arc::new(journal.desired));
+        host.apply_desired(&journal.counts, &journal.outcomes);
         host
-    }
-
-    /// Renews the host's lease after the leader acknowledged a heartbeat. The lease period starts
-    /// at `sent`, the heartbeat's send time.
-    pub fn handle_lease(&mut self, now: Duration, sent: Duration) {
-        self.lease.handle_granted(sent);
-        self.handle_contact(now, sent);
-    }
-
-    /// Records contact with the control plane: its leader acknowledged the heartbeat that was sent
-    /// at time `sent`. Unlike [`Self::handle_lease`], this method does not renew the host's lease.
-    pub fn handle_contact(&mut self, now: Duration, sent: Duration) {
-        self.lease.handle_contact(sent);
-        self.handle_now(now);
-        self.review_leases();
     }
 
     /// Suspends reconciliation until the control plane sends this host's VM assignments, or a short
@@ -171,18 +179,25 @@ impl HostReconciler {
     /// written to the journal.
     ///
     /// # Errors
-    /// If `set` is older than the current list, has the same generation but different content, or
-    /// is not sorted by VM id.
+    /// If `set` is older than the current list, has the same generation but different content, is
+    /// not sorted by VM id, or lacks a VM that this host has taken over.
     pub fn handle_desired(
         &mut self,
         now: Duration,
         set: DesiredSet,
     ) -> Result<Acceptance, DesiredRejection> {
         self.handle_now(now);
-        let current = Arc::clone(self.incoming.as_ref().unwrap_or(&self.desired));
+        let current = Arc::clone(self.incoming.as_ref().unwrap_or(&self.assigned));
         if validate_set(&current, &set)? == Acceptance::Unchanged {
             self.hold_until = self.hold_until.filter(|_| self.incoming.is_some());
             return Ok(Acceptance::Unchanged);
+        }
+        self.check_takeovers(&set)?;
+        if current.generation == Generation(0)
+            && set.site.is_some()
+            && set.vms.iter().any(|vm| vm.spec.ha.fails_over())
+        {
+            self.site.handle_unverified_vms(now);
         }
         // If reconciliation is suspended, keep it suspended until the new VM assignments are in the
         // journal. Otherwise the reconciler could act on the old assignments.
@@ -205,7 +220,7 @@ impl HostReconciler {
     /// and lasts until the VM's revision changes.
     ///
     /// # Errors
-    /// If the VM is unknown or being deleted.
+    /// If the VM is unknown or being deleted, or would be kept off.
     pub fn handle_override(
         &mut self,
         now: Duration,
@@ -219,6 +234,14 @@ impl HostReconciler {
         if desired.target == TargetState::Absent {
             return Err(OverrideRejection::Deleting);
         }
+        if let Some(rejection) =
+            entry.reconciler.start_obstacle().filter(|_| target != TargetState::Stopped)
+        {
+            return Err(match rejection {
+                StopMode::Force => OverrideRejection::NoLease,
+                _ => OverrideRejection::Disconnected,
+            });
+        }
         let local_override = LocalOverride { target, stop_mode, revision: desired.revision };
         entry.reconciler.handle_override();
         self.unwritten.overrides.insert(vm, local_override);
@@ -229,17 +252,21 @@ impl HostReconciler {
     pub fn handle_persisted(&mut self, now: Duration) {
         self.handle_now(now);
         let Some(written) = self.writing.take() else { return };
-        let has_overrides = !written.overrides.is_empty();
+        let mut has_changed = !written.overrides.is_empty();
         self.overrides.extend(written.overrides);
-        if has_overrides && written.desired.is_none() {
-            self.apply_desired(Arc::clone(&self.desired), &BTreeMap::new(), &BTreeMap::new());
-        }
+        let takeovers = self.site.takeovers().clone();
+        self.site.handle_stored();
+        has_changed |= takeovers != *self.site.takeovers();
         if let Some(desired) = written.desired {
             if self.incoming.as_ref().is_some_and(|set| set.generation == desired.generation) {
                 self.incoming = None;
                 self.hold_until = None;
             }
-            self.apply_desired(desired, &written.counts, &BTreeMap::new());
+            self.assign(desired);
+            has_changed = true;
+        }
+        if has_changed {
+            self.apply_desired(&written.counts, &BTreeMap::new());
         }
         for (vm, counts) in written.counts {
             if let Some(entry) = self.vms.get_mut(&vm) {
@@ -400,6 +427,10 @@ impl HostReconciler {
                 self.unwritten.outcomes.insert(*vm, outcome);
             }
         }
+        self.step_site();
+        if self.writing.is_none() {
+            self.unwritten.site = self.site.poll_write();
+        }
         if self.writing.is_none() && !self.unwritten.is_empty() {
             let change = std::mem::take(&mut self.unwritten);
             self.writing = Some(change.clone());
@@ -420,7 +451,8 @@ impl HostReconciler {
         let vms = self.vms.values().filter_map(|entry| entry.reconciler.poll_timeout()).min();
         let poll = self.poller.poll_timeout();
         let hold = self.hold_until.filter(|due| *due < Duration::MAX);
-        [vms, poll, self.lease_ends, hold, self.start_sequence.poll_timeout()]
+        let site = self.site.poll_timeout();
+        [vms, poll, self.lease_ends, hold, site, self.start_sequence.poll_timeout()]
             .into_iter()
             .flatten()
             .min()
@@ -438,6 +470,7 @@ impl HostReconciler {
             generation: self.desired.generation,
             vms: vms.collect(),
             overrides: overrides.collect(),
+            site: self.site_report.clone(),
         })
     }
 
@@ -522,21 +555,6 @@ impl HostReconciler {
         }
     }
 
-    /// Iterates over the VMs that may run only while this host holds a lease from the control
-    /// plane. If a spec change made a VM require the lease, the second tuple element is the time of
-    /// that change.
-    pub fn protected(&self) -> impl Iterator<Item = (&DesiredVm, Option<Duration>)> {
-        let all = self.vms.values();
-        all.map(|entry| (&**entry.reconciler.desired(), entry.protected_since))
-            .filter(|(vm, _)| needs_lease(&self.desired, vm))
-    }
-
-    /// Returns whether any VM must stop if the control plane stays unreachable while HA is armed.
-    pub fn stops_vms_without_contact(&self) -> bool {
-        let mut vms = self.vms.values().map(|entry| entry.reconciler.desired());
-        vms.any(|vm| vm.spec.needs_lease() || vm.spec.on_disconnect != OnDisconnect::Keep)
-    }
-
     /// Returns the power state that was requested for `vm` directly on this host, if that request
     /// still overrides the control plane's.
     pub fn local_override(&self, vm: VmId) -> Option<LocalOverride> {
@@ -556,6 +574,7 @@ impl HostReconciler {
         let incoming = self.incoming.iter().flat_map(|set| &set.vms);
         let mut digests: Vec<Digest> = entry
             .chain(incoming)
+            .chain(&self.desired.standby)
             .filter(|vm| vm.target != TargetState::Absent)
             .flat_map(DesiredVm::images)
             .flat_map(|boot| boot.files.iter().map(|file| file.digest))
@@ -565,14 +584,19 @@ impl HostReconciler {
         digests
     }
 
-    /// Passes each VM's desired state to that VM's reconciler. `desired` must already be saved in
-    /// the journal.
+    /// Adopts a desired set that is in the journal.
+    fn assign(&mut self, assigned: Arc<DesiredSet>) {
+        self.site.handle_assigned(Arc::clone(&assigned));
+        self.assigned = assigned;
+    }
+
+    /// Passes each VM's desired state to that VM's reconciler.
     fn apply_desired(
         &mut self,
-        desired: Arc<DesiredSet>,
         counts: &BTreeMap<VmId, VmProgress>,
         outcomes: &BTreeMap<VmId, MigrationOutcome>,
     ) {
+        let desired = self.follow_takeovers();
         for (id, entry) in &mut self.vms {
             if !contains_vm(&desired, *id) {
                 entry.reconciler.handle_unlisted();
@@ -583,30 +607,22 @@ impl HostReconciler {
             let counts = counts.get(&vm.id).copied().unwrap_or_else(|| VmProgress::settled(vm));
             let outcome = outcomes.get(&vm.id).cloned();
             let mut vm = vm.clone();
-            if let Some(local_override) = self.overrides.get(&vm.id) {
+            // A VM that another host has taken over keeps its revision.
+            if let Some(local_override) =
+                self.overrides.get(&vm.id).filter(|_| vm.target != TargetState::Absent)
+            {
                 (vm.target, vm.stop_mode) = (local_override.target, local_override.stop_mode);
             }
             let vm = Arc::new(vm);
             match self.vms.get_mut(&vm.id) {
-                Some(entry) => {
-                    let needed = needs_lease(&self.desired, entry.reconciler.desired());
-                    if needs_lease(&desired, &vm) && !needed {
-                        entry.protected_since = Some(self.poller.now());
-                    }
-                    entry.reconciler.handle_desired(vm);
-                }
+                Some(entry) => entry.reconciler.handle_desired(vm),
                 None => {
                     let last_task_poll = self.poller.newest();
                     let mut reconciler = VmReconciler::new(vm, counts, outcome);
                     if self.shutdown.is_some() {
                         reconciler.handle_host_shutdown();
                     }
-                    let entry = ManagedVm {
-                        last_task_poll,
-                        protected_since: None,
-                        restore: None,
-                        reconciler,
-                    };
+                    let entry = ManagedVm { last_task_poll, restore: None, reconciler };
                     self.vms.insert(entry.reconciler.desired().id, entry);
                 }
             }
@@ -623,31 +639,6 @@ impl HostReconciler {
         self.hold_until = self.hold_until.filter(|due| *due > self.poller.now());
         if self.lease_ends.is_some_and(|end| end <= self.poller.now()) {
             self.review_leases();
-        }
-    }
-
-    /// Checks each VM's deadline for running without contact with the control plane. The deadline
-    /// comes from the host's lease or from the VM's `stop-after` policy.
-    ///
-    /// A VM past its deadline is marked to be stopped. The earliest remaining deadline is stored in
-    /// `lease_ends`.
-    fn review_leases(&mut self) {
-        let now = self.poller.now();
-        self.lease_ends = None;
-        for entry in self.vms.values_mut() {
-            let spec = &entry.reconciler.desired().spec;
-            let end = self.lease.stop_deadline(spec, entry.protected_since);
-            let end = end.filter(|_| !self.desired.disarmed);
-            let expired = end.filter(|(at, _)| *at <= now);
-            if expired.is_none()
-                && let Some((at, _)) = end
-            {
-                self.lease_ends = Some(self.lease_ends.map_or(at, |next| next.min(at)));
-            }
-            let is_fenced = self.desired.is_fenced_by_storage(entry.reconciler.desired());
-            if entry.reconciler.handle_deadline(expired.map(|(_, mode)| mode), is_fenced) {
-                self.version += 1;
-            }
         }
     }
 
@@ -687,10 +678,6 @@ impl HostReconciler {
     fn changed(&mut self) {
         self.version += 1;
     }
-}
-
-fn needs_lease(set: &DesiredSet, vm: &DesiredVm) -> bool {
-    vm.spec.needs_lease() && !set.disarmed && !set.is_fenced_by_storage(vm)
 }
 
 #[cfg(test)]

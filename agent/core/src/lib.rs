@@ -9,7 +9,9 @@
 //! 3. After each event, drain [`HostReconciler::poll_action`]. Actions may complete in any order.
 //! 4. Call [`HostReconciler::handle_timeout`] at the time given by
 //!    [`HostReconciler::poll_timeout`].
-//! 5. Send [`HostReconciler::report`] when [`HostReconciler::report_version`] increases.
+//! 5. Enforce [`HostReconciler::lease`] before performing an action, and before sending the
+//!    messages from [`HostReconciler::poll_site_message`].
+//! 6. Send [`HostReconciler::report`] when [`HostReconciler::report_version`] increases.
 //!
 //! Invariants:
 //!
@@ -24,11 +26,11 @@ pub mod desired;
 pub mod disks;
 pub mod host;
 pub mod leadership;
-pub mod lease;
 pub mod migration;
 pub mod replication;
 pub mod sample_clock;
 pub mod schedule;
+pub mod site;
 pub mod telemetry;
 pub mod vm;
 

@@ -10,8 +10,8 @@
 //! - A guest that stops unexpectedly is restarted with exponential backoff.
 //! - A power state change made outside NovaCron is reverted, unless the VM's policy is to accept
 //!   such changes.
-//! - If the control plane is unreachable for longer than the VM's lease or `stop-after` policy
-//!   allows, the VM is kept stopped. Retry delays do not postpone that stop.
+//! - If the host's lease ends, or the control plane is unreachable for longer than a `stop-after`
+//!   policy allows, the VM is kept stopped. Retry delays do not postpone that stop.
 //! - A requested restart is recorded in the journal while the VM is off, so an agent crash never
 //!   repeats it. A request to pause the VM cancels a pending restart.
 //! - A one-time action, such as a snapshot, waits until the VM is in its target state. It is
@@ -63,8 +63,8 @@ pub struct VmReconciler {
     desired: Arc<DesiredVm>,
     /// Whether the VM is no longer assigned to this host. If so, the reconciler starts no new task.
     unlisted: bool,
-    /// Set while the VM must stay stopped because the control plane is unreachable. The value says
-    /// how to stop the VM.
+    /// Set while the VM must stay stopped for lack of a lease or of the control plane. The value
+    /// says how to stop the VM.
     hold: Option<StopMode>,
     /// Set once the host has begun to shut down.
     host_shutdown: Option<HostShutdownStep>,
@@ -129,6 +129,9 @@ const UNREACHABLE: &str = "the hypervisor did not respond";
 /// Status message for a VM that is kept stopped because the control plane has been unreachable for
 /// too long.
 const DISCONNECTED: &str = "stopped because the host cannot reach the control plane";
+/// Status message for a VM that is kept stopped because another host may have taken it over.
+const NO_LEASE: &str =
+    "kept off because the host has no lease: it cannot reach the rest of its site";
 /// Status message for a VM that stops or cannot start because of its host.
 const HOST_SHUTDOWN: &str = "the host is shutting down";
 /// Error message for a one-time action, such as a snapshot, that was interrupted before its result
@@ -230,7 +233,7 @@ impl VmReconciler {
         }
     }
 
-    /// Sets whether the VM must stay stopped because the control plane is unreachable. `hold` says
+    /// Sets whether the VM must stay stopped for lack of a lease or the control plane. `hold` says
     /// how to stop the VM, or is `None` if the VM may run. Returns whether the setting changed.
     pub fn handle_hold(&mut self, hold: Option<StopMode>) -> bool {
         if self.hold == hold {
@@ -242,7 +245,7 @@ impl VmReconciler {
         self.attempts = 0;
         if hold.is_some() && self.action.take().is_some() {
             self.counts.actions_finished = self.counts.actions_started;
-            self.action_failure = DISCONNECTED.to_owned();
+            self.action_failure = self.hold_reason().to_owned();
         }
         true
     }
@@ -254,10 +257,14 @@ impl VmReconciler {
         self.drift.forget();
     }
 
-    /// Returns whether the VM must stay stopped because the control plane has been unreachable for
-    /// too long.
+    /// Returns whether the VM must stay stopped for lack of a lease or the control plane.
     pub fn is_held(&self) -> bool {
         self.hold.is_some()
+    }
+
+    /// Only the end of a lease forces a VM off.
+    fn hold_reason(&self) -> &'static str {
+        if self.hold == Some(StopMode::Force) { NO_LEASE } else { DISCONNECTED }
     }
 
     /// Records whether the polled domain has snapshots, and why it last stopped.

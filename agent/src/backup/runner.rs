@@ -111,8 +111,9 @@ impl BackupRunner {
     /// Follows the host's state, and starts and cancels the backups that the control plane wants.
     pub(crate) fn sync(&self, core: &HostReconciler) {
         let (mut known, desired) = (self.0.assignment.lock(), core.desired());
-        let (generation, is_idle) = (desired.generation, desired.repositories.is_empty());
-        if known.desired.generation != generation {
+        let DesiredSet { generation, local_changes, .. } = *desired;
+        let is_idle = desired.repositories.is_empty();
+        if known.desired.version() != desired.version() {
             known.version = None;
             let staying = desired.vms.iter().filter(|vm| vm.target != TargetState::Absent);
             let before = std::mem::replace(&mut known.vms, staying.map(|vm| vm.id).collect());
@@ -121,7 +122,7 @@ impl BackupRunner {
                 blocking::detach(move || log.retain_latest(&vms));
             }
             known.desired = match is_idle {
-                true => DesiredSet { generation, ..DesiredSet::default() },
+                true => DesiredSet { generation, local_changes, ..DesiredSet::default() },
                 false => desired.clone(),
             };
             known.requested.retain(|id, _| desired.backups.iter().any(|it| it.manifest == *id));

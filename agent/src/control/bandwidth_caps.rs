@@ -72,7 +72,7 @@ impl RateUsage {
         self.wanted = demand(used, self.limit_min.take());
     }
 
-    /// Sets the limit to at least [`CAP_MIN`], so that the host can always renew its lease.
+    /// Sets the limit to at least [`CAP_MIN`], so that the host can always send heartbeats.
     fn set_limit(&mut self, limit: Option<Bitrate>) {
         self.limit = limit.map(|limit| limit.max(CAP_MIN));
         self.limit_min = self.limit_min.into_iter().chain(self.limit).min();
@@ -107,6 +107,10 @@ impl CappedLink {
             measured_at: clock::since_boot(),
             ticks: 0,
         }
+    }
+
+    pub(crate) fn set_caps(&mut self, caps: BandwidthCaps) {
+        self.caps = caps;
     }
 
     /// Records the traffic since the last call, reports this host's demand to the `leader`, and

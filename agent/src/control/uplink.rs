@@ -34,6 +34,7 @@ use uuid::Uuid;
 use crate::blocking;
 use crate::control::members::own_address;
 use crate::control::rpc::RpcHandler;
+use crate::control::site_peers::SitePeers;
 use crate::control::trust::TrustHandler;
 use crate::disk::{StorageError, StorageResult};
 use crate::migration::{MigrationDestination, MigrationSource};
@@ -139,6 +140,7 @@ impl Uplink {
         inbound: MigrationDestination,
         replica_store: ReplicaStore,
         images: Arc<ImageStore>,
+        site_peers: SitePeers,
     ) {
         let endpoint = self.endpoint.clone();
         tokio::spawn(async move {
@@ -149,6 +151,9 @@ impl Uplink {
                     _ => continue,
                 };
                 if let Peer::Host(host) = session.peer() {
+                    if cluster.is_none() {
+                        tokio::spawn(site_peers.clone().receive(host, session.clone()));
+                    }
                     tokio::spawn(serve_host(
                         host,
                         cluster,

@@ -21,12 +21,11 @@ use std::time::Duration;
 
 use novacron_daemon::{clock, systemd};
 use novacron_protocol::VmId;
-use novacron_protocol::vm::lease::KILL_MARGIN;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::fencing::lease_file::{LeaseFile, LeaseRecord};
+use crate::fencing::lease_file::{FencedVms, LeaseFile};
 use crate::files;
 use crate::hypervisor::libvirt::PIDS_DIR;
 use watchdog::Watchdog;
@@ -34,9 +33,9 @@ pub(crate) use watchdog::is_watchdog;
 
 /// Lock file that the fencer holds while it runs.
 const LOCK: &str = "fencer.lock";
-/// Interval at which the fencer reads the lease file. VMs are due to be killed [`KILL_MARGIN`]
-/// before the lease expires, so the interval must be shorter than that margin.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which the fencer reads the lease file. VMs are due to be killed a tenth of the lease
+/// before it expires, which is at least 300 ms.
+const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the fencer until `stop` completes. The fencer reads the lease file in `data_dir`. Shortly
 /// before the host's lease expires, it kills the VMs that depend on the lease. If another fencer is
@@ -86,15 +85,15 @@ pub async fn run(
 }
 
 /// Returns the VMs that must be killed by time `at` unless the host's lease is renewed.
-fn due(held: &LeaseRecord, at: Duration) -> BTreeSet<VmId> {
-    held.protected.iter().filter(|vm| held.kill_at(vm) <= at).map(|vm| vm.id).collect()
+fn due(vms: &FencedVms, at: Duration) -> BTreeSet<VmId> {
+    vms.protected.iter().copied().filter(|_| vms.held.lease.kill_at() <= at).collect()
 }
 
 /// Returns whether it is safe to feed the hardware watchdog, which postpones the host's reset until
 /// the time `reset`. Feeding is safe if no running guest depends on a lease that expires before
 /// that time.
-fn may_live_until(pids_dir: &Path, held: &LeaseRecord, reset: Duration) -> bool {
-    guests(pids_dir, &due(held, reset.saturating_sub(KILL_MARGIN))).next().is_none()
+fn may_live_until(pids_dir: &Path, vms: &FencedVms, reset: Duration) -> bool {
+    reset < vms.held.lease.expires_at || guests(pids_dir, &due(vms, reset)).next().is_none()
 }
 
 /// Kills the QEMU processes of `vms`.
@@ -198,8 +197,10 @@ mod tests {
     use std::thread;
     use std::time::Instant;
 
+    use novacron_agent_core::site::HeldLease;
+    use novacron_protocol::site::lease::{HostLease, WITH_WATCHDOG};
+
     use super::*;
-    use crate::fencing::lease_file::ProtectedVm;
     use crate::testing::vm_id;
 
     /// Spawns a fake QEMU process with the UUID of `vm` on its command line, and writes its pid
@@ -239,10 +240,9 @@ mod tests {
     #[test]
     fn watchdog_is_fed_past_lease_expiry_only_once_the_guest_is_gone() {
         let dir = tempfile::tempdir().unwrap();
-        let file = LeaseFile::open(dir.path()).unwrap();
-        let protected = ProtectedVm { id: vm_id(1), name: "web1".parse().unwrap(), since: None };
-        file.write(Some(Duration::ZERO), vec![protected]).unwrap();
-        let (held, end) = (file.read().unwrap(), novacron_protocol::vm::lease::TTL);
+        let lease = HostLease::starting_at(Duration::ZERO, WITH_WATCHDOG);
+        let held = HeldLease { lease, is_confirmed: true };
+        let (held, end) = (FencedVms { held, protected: vec![vm_id(1)] }, lease.expires_at);
         let mut guest = guest(dir.path(), vm_id(1));
         assert!(may_live_until(dir.path(), &held, end - INTERVAL));
         assert!(!may_live_until(dir.path(), &held, end));

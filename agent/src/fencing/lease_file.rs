@@ -1,20 +1,22 @@
-//! The lease file, which records when the host's lease was renewed and which VMs depend on it.
+//! The lease file, which records when the host's lease expires and which VMs depend on it.
 //!
 //! The agent writes the file. The fencer, a separate process, reads it and kills those VMs if the
 //! lease runs out. The agent writes each change before acting on it, so the file is valid even if
 //! the agent dies.
+//!
+//! A busy disk can stall a write for longer than a lease lasts. The renewals therefore go to a second
+//! file in the service's runtime directory, which is in memory.
 //!
 //! Times are measured from host boot, and a reboot invalidates the lease.
 
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bincode::{Decode, Encode};
+pub use novacron_agent_core::site::HeldLease;
+use novacron_protocol::VmId;
 use novacron_protocol::encoding::record::{self, RecordError};
-use novacron_protocol::vm::lease::{self, KILL_MARGIN};
-use novacron_protocol::{Millis, Name, VmId};
 use rustix::fs::{Mode, OFlags};
 
 use crate::journal::ballast::{self, Ballast};
@@ -24,34 +26,31 @@ use crate::{files, journal};
 #[derive(Debug, Clone)]
 pub struct LeaseFile {
     path: PathBuf,
+    /// The file to which this process writes renewals, if it is not `path`.
+    renewals: Option<PathBuf>,
     boot: String,
     ballast: Ballast,
 }
 
-/// Content of the lease file.
+/// The lease of a host, and the VMs that may run only while it lasts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct LeaseRecord {
-    /// Kernel boot id that the timestamps are relative to.
-    boot: String,
-    /// Send time of the latest heartbeat that the leader acknowledged.
-    renewed_at: Option<Millis>,
-    pub protected: Vec<ProtectedVm>,
+pub struct FencedVms {
+    pub held: HeldLease,
+    pub protected: Vec<VmId>,
 }
 
-/// A VM that may run only while its host holds a lease.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct ProtectedVm {
-    pub id: VmId,
-    /// The VM's name, stored only for debugging.
-    pub name: Name,
-    /// Time of the spec change that made this VM depend on the host's lease, measured from host
-    /// boot. The VM may run for one full lease period after that time, even if the lease is not
-    /// renewed.
-    pub since: Option<Millis>,
+/// Content of the lease file.
+#[derive(Debug, Encode, Decode)]
+struct StoredLease {
+    /// Kernel boot id that the times are relative to.
+    boot: String,
+    vms: FencedVms,
+    /// The file whose lease replaces that of `vms`.
+    renewals: Option<PathBuf>,
 }
 
 const FILE: &str = "lease.bin";
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 impl LeaseFile {
@@ -62,36 +61,30 @@ impl LeaseFile {
     pub fn open(data_dir: &Path) -> io::Result<Self> {
         let boot = fs::read_to_string(BOOT_ID)?.trim().to_owned();
         let ballast = Ballast::of(&data_dir.join(journal::DIR));
-        Ok(Self { path: data_dir.join(FILE), boot, ballast })
+        Ok(Self { path: data_dir.join(FILE), renewals: None, boot, ballast })
+    }
+
+    /// Makes [`Self::renew`] write to the file `renewals`. Call [`Self::write`] first.
+    #[must_use]
+    pub fn with_renewals_in(self, renewals: Option<PathBuf>) -> Self {
+        Self { renewals, ..self }
     }
 
     /// Reads the lease file. A lease obtained before the host's last reboot is treated as expired.
     /// Returns an empty record if the file is missing.
     ///
     /// # Errors
-    /// If the file is unreadable or has an unsupported format version.
-    pub fn read(&self) -> io::Result<LeaseRecord> {
-        // Updating the access time would make the fencer wait for a stalled disk.
-        let (flags, mut bytes) = (OFlags::NOATIME | OFlags::CLOEXEC, Vec::new());
-        match rustix::fs::open(&self.path, flags, Mode::empty()).map_err(io::Error::from) {
-            Ok(file) => fs::File::from(file).read_to_end(&mut bytes)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(LeaseRecord::default());
-            }
-            Err(error) => return Err(error),
+    /// If the file is unreadable or has a newer format.
+    pub fn read(&self) -> io::Result<FencedVms> {
+        let Some(StoredLease { boot, mut vms, renewals }) = read(&self.path)? else {
+            return Ok(FencedVms::default());
         };
-        let mut lease_record: LeaseRecord = match record::decode(FORMAT, &bytes) {
-            Ok(lease_record) => lease_record,
-            Err(error @ RecordError::Version { .. }) => return Err(io::Error::other(error)),
-            // Treat a corrupt lease file as empty. The file is not fsynced, so a power loss can
-            // truncate it, but the reboot invalidates the lease anyway.
-            Err(_) => return Ok(LeaseRecord::default()),
-        };
-        if lease_record.boot != self.boot {
-            lease_record.renewed_at = None;
-            lease_record.protected.iter_mut().for_each(|vm| vm.since = None);
+        if boot != self.boot {
+            vms.held = HeldLease::default();
+        } else if let Some(renewals) = renewals {
+            vms.held = read(&renewals)?.unwrap_or_default();
         }
-        Ok(lease_record)
+        Ok(vms)
     }
 
     /// Replaces the lease file. No fsync is needed: a power loss reboots the host, and a reboot
@@ -99,61 +92,91 @@ impl LeaseFile {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn write(
-        &self,
-        renewed_at: Option<Duration>,
-        protected: Vec<ProtectedVm>,
-    ) -> io::Result<()> {
-        let lease_record = LeaseRecord {
-            boot: self.boot.clone(),
-            renewed_at: renewed_at.map(Millis::from),
-            protected,
+    pub fn write(&self, vms: &FencedVms) -> io::Result<()> {
+        if self.renewals.is_some() {
+            self.renew(vms)?;
+        }
+        let (boot, renewals) = (self.boot.clone(), self.renewals.clone());
+        let write = || {
+            write(
+                &self.path,
+                &StoredLease { boot: boot.clone(), vms: vms.clone(), renewals: renewals.clone() },
+            )
         };
-        let bytes = record::encode(FORMAT, &lease_record).map_err(io::Error::other)?;
-        let write = || files::replace(&self.path, &bytes, files::Fsync::No);
         self.ballast.retry_while_full(ballast::is_full, write)
+    }
+
+    /// Like [`Self::write`], if only the lease has changed.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn renew(&self, vms: &FencedVms) -> io::Result<()> {
+        match &self.renewals {
+            Some(renewals) => write(renewals, &vms.held),
+            None => self.write(vms),
+        }
     }
 }
 
-impl LeaseRecord {
-    /// Returns the send time, since boot, of the latest heartbeat that the leader acknowledged.
-    pub fn renewed_at(&self) -> Option<Duration> {
-        self.renewed_at.map(Duration::from)
+/// Returns `None` for a file that is missing, or that holds a lease of release 0.2.0. So it does for
+/// a corrupt one: a power loss can truncate the file, but the reboot invalidates the lease anyway.
+fn read<T: Decode<()>>(path: &Path) -> io::Result<Option<T>> {
+    // Updating the access time would make the fencer wait for a stalled disk.
+    let (flags, mut bytes) = (OFlags::NOATIME | OFlags::CLOEXEC, Vec::new());
+    let opened = rustix::fs::open(path, flags, Mode::empty()).map_err(io::Error::from);
+    let Some(file) = files::optional(opened)? else { return Ok(None) };
+    fs::File::from(file).read_to_end(&mut bytes)?;
+    match record::verify(FORMAT, &bytes) {
+        Ok((FORMAT, _)) => Ok(record::decode(FORMAT, &bytes).ok()),
+        Err(error @ RecordError::Version { .. }) => Err(io::Error::other(error)),
+        _ => Ok(None),
     }
+}
 
-    /// Returns the time since boot at which `vm` must be killed.
-    pub fn kill_at(&self, vm: &ProtectedVm) -> Duration {
-        lease::expiry(self.renewed_at(), vm.since.map(Duration::from)).saturating_sub(KILL_MARGIN)
-    }
+fn write(path: &Path, content: &impl Encode) -> io::Result<()> {
+    let bytes = record::encode(FORMAT, content).map_err(io::Error::other)?;
+    files::replace(path, &bytes, files::Fsync::No)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use novacron_protocol::Millis;
+    use novacron_protocol::site::lease::HostLease;
+
     use super::*;
     use crate::testing::vm_id;
-    use novacron_protocol::vm::lease::TTL;
+
+    fn held_from(seconds: u64) -> FencedVms {
+        let lease = HostLease::starting_at(Duration::from_secs(seconds), Millis(5_000));
+        FencedVms { held: HeldLease { lease, is_confirmed: true }, protected: vec![vm_id(1)] }
+    }
 
     #[test]
     fn reboot_voids_the_lease_but_keeps_vms_protected() {
         let dir = tempfile::tempdir().unwrap();
         let file = LeaseFile::open(dir.path()).unwrap();
-        assert_eq!(file.read().unwrap(), LeaseRecord::default());
-        let protected =
-            vec![ProtectedVm { id: vm_id(1), name: "web1".parse().unwrap(), since: None }];
-        let sent = Duration::from_secs(100);
-        file.write(Some(sent), protected.clone()).unwrap();
-        let lease_record = file.read().unwrap();
-        assert_eq!((lease_record.renewed_at(), &lease_record.protected), (Some(sent), &protected));
-        assert_eq!(lease_record.kill_at(&protected[0]), sent + TTL - KILL_MARGIN);
-        let since = Some(Millis(200_000));
-        let late = ProtectedVm { since, ..protected[0].clone() };
-        assert_eq!(lease_record.kill_at(&late), Duration::from_secs(200) + TTL - KILL_MARGIN);
+        assert_eq!(file.read().unwrap(), FencedVms::default());
+        file.write(&held_from(100)).unwrap();
+        assert_eq!(file.read().unwrap(), held_from(100));
         let next_boot = LeaseFile { boot: "another".to_owned(), ..file };
-        let lease_record = next_boot.read().unwrap();
-        assert_eq!(
-            (lease_record.renewed_at(), lease_record.kill_at(&protected[0])),
-            (None, Duration::ZERO)
-        );
-        assert_eq!(lease_record.protected, protected);
+        let void = FencedVms { held: HeldLease::default(), ..held_from(100) };
+        assert_eq!(next_boot.read().unwrap(), void);
+    }
+
+    #[test]
+    fn a_renewal_reaches_the_fencer_without_a_write_to_the_data_directory() {
+        let (data, memory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (fencer, renewals) =
+            (LeaseFile::open(data.path()).unwrap(), memory.path().join("lease"));
+        let agent = fencer.clone().with_renewals_in(Some(renewals.clone()));
+        agent.write(&held_from(100)).unwrap();
+        let stored = fs::read(data.path().join(FILE)).unwrap();
+        agent.renew(&held_from(101)).unwrap();
+        assert_eq!(fencer.read().unwrap(), held_from(101));
+        assert_eq!(fs::read(data.path().join(FILE)).unwrap(), stored);
+        fs::remove_file(renewals).unwrap();
+        assert_eq!(fencer.read().unwrap().held, HeldLease::default());
     }
 }

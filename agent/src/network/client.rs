@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use novacron_protocol::VmId;
 use novacron_protocol::network::{DesiredNetwork, NetworkHealth, NetworkReport};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallRequest;
-use novacron_protocol::wire::desired::DesiredSet;
-use novacron_protocol::{Generation, VmId};
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVersion};
 use novacron_transport::{Links, Session};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -39,15 +39,15 @@ pub(crate) struct NetworkClient {
     desired_tx: watch::Sender<VersionedConfig>,
     /// `None` if the service has never run on this host.
     applied_rx: watch::Receiver<Option<AppliedConfig>>,
-    synced: Generation,
+    synced: DesiredVersion,
 }
 
-/// A configuration, and the generation of the desired set that last changed it.
-type VersionedConfig = (Generation, Arc<NetworkConfig>);
+/// A configuration, and the version of the desired set that last changed it.
+type VersionedConfig = (DesiredVersion, Arc<NetworkConfig>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct AppliedConfig {
-    generation: Generation,
+    version: DesiredVersion,
     /// The service's response, or why there was none.
     status: Result<ServiceStatus, String>,
 }
@@ -56,13 +56,13 @@ impl NetworkClient {
     /// Creates a client for which every VM is ready, as suits hypervisors that run no guests.
     pub(crate) fn disabled() -> Self {
         let (desired_tx, applied_rx) = (watch::Sender::default(), watch::channel(None).1);
-        Self { is_enabled: false, desired_tx, applied_rx, synced: Generation::default() }
+        Self { is_enabled: false, desired_tx, applied_rx, synced: DesiredVersion::default() }
     }
 
     /// Starts talking to the service in `data_dir`.
     pub(crate) fn enable(&mut self, data_dir: &Path, links: Arc<Links>) {
         let socket = data_dir.join(service::DIR).join(service::SOCKET);
-        let initial = AppliedConfig { generation: self.synced, status: Ok(Default::default()) };
+        let initial = AppliedConfig { version: self.synced, status: Ok(Default::default()) };
         let (applied_tx, applied_rx) = watch::channel(socket.exists().then_some(initial));
         (self.is_enabled, self.applied_rx) = (true, applied_rx);
         tokio::spawn(run(socket, links, self.desired_tx.subscribe(), applied_tx));
@@ -70,13 +70,13 @@ impl NetworkClient {
 
     /// Passes the journaled desired set on to the service.
     pub(crate) fn sync(&mut self, set: &DesiredSet) {
-        let previous = std::mem::replace(&mut self.synced, set.generation);
-        if !self.is_enabled || previous == set.generation {
+        let previous = std::mem::replace(&mut self.synced, set.version());
+        if !self.is_enabled || previous == set.version() {
             return;
         }
         let config = NetworkConfig::of(set);
-        if previous == Generation::default() || *self.desired_tx.borrow().1 != config {
-            self.desired_tx.send_replace((set.generation, Arc::new(config)));
+        if previous == DesiredVersion::default() || *self.desired_tx.borrow().1 != config {
+            self.desired_tx.send_replace((set.version(), Arc::new(config)));
         }
     }
 
@@ -131,14 +131,14 @@ impl NetworkClient {
 }
 
 fn readiness(
-    (generation, config): &VersionedConfig,
+    (version, config): &VersionedConfig,
     applied: Option<&AppliedConfig>,
     vm: VmId,
 ) -> NetworkReadiness {
     for id in config.ports.iter().filter(|local| local.vm == vm).map(|local| local.port.network) {
         let error = match applied {
             None => Some("the host has no network service; start novacron-network"),
-            Some(applied) if applied.generation < *generation => None,
+            Some(applied) if applied.version < *version => None,
             Some(AppliedConfig { status: Err(error), .. }) => Some(error.as_str()),
             Some(AppliedConfig { status: Ok(it), .. }) if it.usable.contains(&id) => continue,
             Some(AppliedConfig { status: Ok(it), .. }) => {
@@ -162,9 +162,9 @@ async fn run(
 ) {
     loop {
         if applied_tx.borrow().is_some() || socket.exists() {
-            let (generation, config) = desired_rx.borrow_and_update().clone();
+            let (version, config) = desired_rx.borrow_and_update().clone();
             // An agent that has lost its journal must not remove the networks of running VMs.
-            let status = if generation == Generation::default() {
+            let status = if version == DesiredVersion::default() {
                 Ok(ServiceStatus::default())
             } else {
                 let request = ServiceRequest::SetDesired(Box::new(Arc::unwrap_or_clone(config)));
@@ -173,7 +173,7 @@ async fn run(
             let needs_trial = status.as_ref().is_ok_and(|status| status.needs_trial);
             let status = status
                 .map_err(|error| format!("the service novacron-network is unreachable: {error}"));
-            watched::publish(&applied_tx, Some(AppliedConfig { generation, status }));
+            watched::publish(&applied_tx, Some(AppliedConfig { version, status }));
             if needs_trial && matches!(Box::pin(run_trial(&socket, &links)).await, Ok(true)) {
                 continue;
             }

@@ -1,9 +1,14 @@
 //! Handles requests from the admin socket.
 
 use novacron_agent_core::HostReconciler;
+use novacron_agent_core::site::HeldLease;
 use novacron_protocol::VmId;
+use novacron_protocol::site::DEFAULT_SITE;
+use novacron_protocol::site::register::TakeoverCause;
 use novacron_protocol::vm::{StopMode, TargetState, VmState};
-use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalVm};
+use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::wire::local::{LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm};
+use novacron_protocol::wire::site::SitePeer;
 use tokio::sync::oneshot;
 
 use super::calls::HypervisorCalls;
@@ -58,9 +63,50 @@ pub(super) fn handle(
             Some(vm) => return tail(files.clone(), vm.id, bytes_max, response_tx),
             None => unknown(core, &vm),
         },
+        LocalRequest::Site => LocalResponse::Site(site(core, now)),
+        LocalRequest::TakeOver { host } => take_over(core, now, &host),
     };
     // The client may have disconnected.
     let _ = response_tx.send(response);
+}
+
+fn site(core: &HostReconciler, now: std::time::Duration) -> LocalSite {
+    let desired = core.desired();
+    let peer = |peer: &SitePeer| {
+        let is_its = |vm: &&DesiredVm| vm.failover.as_ref().is_some_and(|it| it.partner == peer.id);
+        LocalPeer {
+            name: peer.name.clone(),
+            is_answering: core.is_answering(now, peer.id),
+            standby_vms: desired.standby.iter().filter(is_its).map(|vm| vm.name.clone()).collect(),
+        }
+    };
+    let HeldLease { lease, is_confirmed } = core.lease();
+    LocalSite {
+        name: desired.site.as_ref().map_or(DEFAULT_SITE, |site| &site.name).to_owned(),
+        has_lease: now < lease.stop_at() && (is_confirmed || desired.site.is_none()),
+        peers: desired.site.iter().flat_map(|site| &site.peers).map(peer).collect(),
+    }
+}
+
+fn take_over(core: &mut HostReconciler, now: std::time::Duration, host: &str) -> LocalResponse {
+    let mut peers = core.desired().site.iter().flat_map(|site| &site.peers);
+    let peer = peers.find(|it| it.name.as_str() == host || it.id.to_string() == host);
+    let Some(SitePeer { id, name, .. }) = peer.cloned() else {
+        return LocalResponse::Rejected(format!("this host's site has no other host {host:?}"));
+    };
+    match core.take_over(now, id, TakeoverCause::Operator) {
+        Ok(vms) => {
+            tracing::warn!(host = %name, vms = vms.len(), "taking over from a host that was declared to be off");
+            core.record_request(
+                now,
+                None,
+                &format!("host {name} was declared to be off with --local"),
+            );
+            let taken = core.desired().standby.iter().filter(|vm| vms.contains(&vm.id));
+            LocalResponse::TakenOver(taken.map(|vm| vm.name.clone()).collect())
+        }
+        Err(rejection) => LocalResponse::Rejected(format!("cannot take over: {rejection}")),
+    }
 }
 
 fn apply_override(
@@ -74,6 +120,11 @@ fn apply_override(
     match core.handle_override(now, vm.id, target, mode) {
         Ok(()) => {
             tracing::info!(vm = %vm.id, %target, "applied local override");
+            core.record_request(
+                now,
+                Some(vm.id),
+                &format!("VM {} was set to {target} with --local", vm.name),
+            );
             (vm.target, vm.overridden) = (target, true);
             LocalResponse::Vms(vec![vm])
         }
@@ -186,6 +237,11 @@ mod tests {
             let mut core = HostReconciler::new(
                 Duration::ZERO,
                 JournalState { desired, ..JournalState::default() },
+                novacron_agent_core::site::SiteOptions::new(
+                    from,
+                    1,
+                    novacron_protocol::Timestamp(0),
+                ),
             );
             core.handle_observed(Duration::ZERO, &[domain]);
             let vm = find(&core, "vm1").unwrap();

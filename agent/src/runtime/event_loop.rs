@@ -7,12 +7,16 @@ use novacron_agent_core::{
 };
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
+use novacron_protocol::site::register::VoterId;
+use novacron_protocol::site::utc_offset_s;
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent, trash_room};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::signed::SignedDesiredSet;
+use novacron_protocol::wire::site::SiteMessage;
 use novacron_protocol::{MemberId, Millis, VmId};
+use novacron_transport::pba::BandwidthCaps;
 use novacron_transport::{ConnectError, LinkEvent, ReconnectPacing};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
@@ -21,7 +25,7 @@ use super::input::LoopInput;
 use super::reporter::LeaderSession;
 use super::{Agent, RunError, admin_requests, lease_file_error};
 use crate::blocking;
-use crate::control::bandwidth_caps;
+use crate::control::bandwidth_caps::{self, CappedLink};
 use crate::control::rpc::LoopQuery;
 use crate::control::uplink::{ControlMessage, Uplink};
 use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent, HypervisorResult};
@@ -57,8 +61,8 @@ impl Agent {
         let mut inventory_refresh = ticks(INVENTORY_INTERVAL);
         let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
         loop {
-            self.trust_foreign_clusters(uplink);
-            self.act();
+            self.follow_desired(uplink);
+            self.act(uplink).map_err(lease_file_error)?;
             self.backups.sync(&self.core);
             // A finished task may have turned a disk into a volume or trash. Report that first.
             if self.volumes_rx.has_changed().unwrap_or(false)
@@ -87,6 +91,9 @@ impl Agent {
                 }
                 Some(event) = links_rx.recv() => self.handle_link(event, uplink),
                 Some(control) = messages_rx.recv() => self.handle_message(control, uplink),
+                Some((from, message)) = self.site_rx.recv() => {
+                    self.handle_site_message(VoterId::Host(from), message);
+                }
                 Some(query) = self.queries_rx.recv() => match query {
                     LoopQuery::HostState(response_tx) => drop(response_tx.send(self.host_state())),
                     LoopQuery::BackupProgress(manifest, response_tx) => {
@@ -107,12 +114,17 @@ impl Agent {
                 () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
                 () = self.reporter.report_due() => {}
                 () = self.replication.changed() => {}
+                () = self.stock.changed() => {}
                 () = self.executor.network.changed() => self.update_networks(),
                 () = self.executor.restorer.changed() => {}
                 _ = heartbeats.tick() => {
                     // Timers do not advance during host suspend, so check deadlines against the
                     // boot clock.
                     self.core.handle_timeout(clock::since_boot());
+                    self.core.handle_wall_clock(clock::since_boot(), self.clock.timestamp());
+                    if self.core.desired().site.is_some() || self.core.protected().next().is_some() {
+                        self.core.handle_fencer(self.lease.check_fencer());
+                    }
                     let pacing = self.pacing();
                     uplink.links().set_pacing(pacing);
                     intervals += 1;
@@ -133,11 +145,35 @@ impl Agent {
         }
     }
 
-    /// Accepts sessions only from the other clusters that the desired state names.
-    fn trust_foreign_clusters(&mut self, uplink: &Uplink) {
+    /// Passes the site and the other clusters that the desired state names on to the endpoint.
+    fn follow_desired(&mut self, uplink: &Uplink) {
         let desired = self.core.desired();
         if self.trusted_at.replace(desired.generation) != Some(desired.generation) {
             uplink.endpoint().set_foreign_trust(desired.foreign_clusters.clone());
+            self.site_peers.sync(desired.site.as_deref());
+            self.update_link_caps();
+        }
+    }
+
+    /// Applies the site's bandwidth caps, or else those of the configuration.
+    fn update_link_caps(&mut self) {
+        let site = self.core.desired().site.as_deref();
+        let of_site = site.and_then(|site| {
+            let caps: BandwidthCaps = site.link_caps.as_ref()?.parse().ok()?;
+            Some(caps.in_zone(utc_offset_s(&site.time_zone, self.clock.timestamp())))
+        });
+        match (of_site.or_else(|| self.config.link_caps.clone()), &mut self.link) {
+            (caps, Some(link)) => link.set_caps(caps.unwrap_or_default()),
+            (Some(caps), None) => {
+                self.link = Some(CappedLink::open(&self.config.data_dir, caps, &self.throttle));
+            }
+            (None, None) => {}
+        }
+    }
+
+    fn handle_site_message(&mut self, from: VoterId, message: SiteMessage) {
+        if !self.core.handle_site_message(clock::since_boot(), from, message) {
+            tracing::debug!(?from, "refused a message about leases");
         }
     }
 
@@ -165,14 +201,23 @@ impl Agent {
         }
     }
 
-    fn act(&mut self) {
+    /// Performs the reconciler's actions. Fails if the fencer cannot be told of the lease.
+    fn act(&mut self, uplink: &Uplink) -> std::io::Result<()> {
         if let Some(cloud) = self.executor.calls.cloud() {
             cloud.sync(self.core.desired());
         }
         self.executor.network.sync(self.core.desired());
         self.pools.sync(self.core.desired());
         self.executor.restorer.sync(&mut self.core);
+        if let Some(vms) = self.stock.sync(self.core.desired(), self.reporter.is_connected()) {
+            self.core.handle_stocked(vms);
+        }
         while let Some(action) = self.core.poll_action() {
+            match action {
+                // A proposal can shorten the lease, and make further VMs depend on it.
+                HostAction::WriteJournal(_) => self.lease.sync_protected(&self.core)?,
+                _ => self.lease.sync(&self.core)?,
+            }
             let mut span = tracing::Span::none();
             if let HostAction::Perform { vm, task } = &action {
                 if let Some((desired, _)) = self.core.vm(*vm) {
@@ -182,11 +227,22 @@ impl Agent {
             }
             span.in_scope(|| self.executor.perform(action, &mut self.signatures));
         }
+        self.lease.sync(&self.core)?;
+        while let Some(outgoing) = self.core.poll_site_message() {
+            match outgoing {
+                (VoterId::Host(peer), message) => self.site_peers.send(peer, &message),
+                (VoterId::Witness, SiteMessage::Propose(it)) => {
+                    self.reporter.send_proposal(uplink, it)
+                }
+                (VoterId::Witness, _) => {}
+            }
+        }
         for vm in self.drift_checks.take() {
             if self.core.begin_drift_check(vm) {
                 self.executor.compare(vm);
             }
         }
+        Ok(())
     }
 
     fn handle_input(&mut self, input: LoopInput, uplink: &Uplink) -> Result<(), RunError> {
@@ -195,7 +251,7 @@ impl Agent {
             LoopInput::Persisted(result) => {
                 result?;
                 self.core.handle_persisted(now);
-                // Some VMs may run only while this host holds a lease from the control plane. A
+                // Some VMs may run only while this host holds a lease. A
                 // separate process, the fencer, kills them if the lease expires. Update the
                 // fencer's list of these VMs now, before the agent can start a new one.
                 self.lease.sync_protected(&self.core).map_err(lease_file_error)?;
@@ -355,6 +411,8 @@ impl Agent {
     }
 
     fn rebalance_link(&mut self, uplink: &Uplink) {
+        // The site's offset from UTC changes with the seasons.
+        self.update_link_caps();
         if let Some(link) = &mut self.link {
             let leader = self.reporter.leader().and_then(|leader| uplink.session(leader));
             link.rebalance(self.clock.timestamp(), &uplink.sessions(), leader.as_ref());
@@ -425,7 +483,7 @@ impl Agent {
     pub(super) fn pacing(&self) -> ReconnectPacing {
         ReconnectPacing {
             window: self.members.window(),
-            holds_lease: self.core.stops_vms_without_contact(),
+            holds_lease: self.core.depends_on_contact(),
             leader: self.reporter.leader(),
         }
     }
@@ -468,18 +526,21 @@ impl Agent {
                     tracing::error!(%error, "cannot save the reconnection window");
                 }
             }
-            ToAgent::Lease { sent } => {
+            ToAgent::Acknowledged { sent, stored } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
                 // Times count from boot, so a send time in the future means that the heartbeat was
                 // sent before a reboot. Ignore its acknowledgement.
-                if sent > now {
-                    return;
-                }
-                match self.lease.renew(sent) {
-                    true => self.core.handle_lease(now, sent),
-                    false => self.core.handle_contact(now, sent),
+                if sent <= now {
+                    self.core.handle_acknowledged(now, sent, stored);
                 }
             }
+            ToAgent::Vote { installation, register } => {
+                self.handle_site_message(
+                    VoterId::Witness,
+                    SiteMessage::Vote { installation, register },
+                );
+            }
+            ToAgent::Release { host, generation } => self.core.handle_release(host, generation),
         }
     }
 
@@ -504,7 +565,10 @@ impl Agent {
                 tracing::info!(%generation, vms, "accepted VM assignments");
             }
             Ok(Acceptance::Unchanged) => {}
-            Err(rejection @ DesiredRejection::Stale { .. }) => {
+            Err(
+                rejection @ (DesiredRejection::Stale { .. }
+                | DesiredRejection::UnawareOfTakeover(_)),
+            ) => {
                 tracing::debug!(member = %from, "{rejection}");
             }
             Err(rejection) => tracing::error!(member = %from, "bad VM assignments: {rejection}"),

@@ -1,94 +1,96 @@
-//! Tracks the host's lease: a time-limited permission to run VMs that could fail over to another
-//! host.
-//!
-//! Each heartbeat that the control plane acknowledges renews the lease. A renewal is written to the
-//! lease file before the agent acts on it.
+//! Passes the host's lease on to the fencer, the separate process that kills the VMs that depend on
+//! the lease if it expires.
 
 use std::io;
-use std::time::Duration;
+use std::path::PathBuf;
 
 use novacron_agent_core::HostReconciler;
-use novacron_protocol::Millis;
+use novacron_agent_core::site::HeldLease;
+use novacron_protocol::HostId;
 
 use crate::config::Config;
 use crate::fencing::daemon::FencerHandle;
-use crate::fencing::lease_file::{LeaseFile, ProtectedVm};
+use crate::fencing::lease_file::{FencedVms, LeaseFile};
 
-/// Maintains the lease file. The file records when the control plane last renewed this host's
-/// lease, and which VMs may run only under that lease. A separate process, the fencer, reads the
-/// file and kills those VMs if the lease expires.
+/// Keeps the lease file up to date, and the fencer running.
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
     file: LeaseFile,
-    /// Handle to the fencer, the process that kills VMs when the host's lease expires. `None` if
-    /// the guests are simulated.
+    /// `None` if the guests are simulated.
     fencer: Option<FencerHandle>,
-    /// Send time of the latest acknowledged heartbeat.
-    renewed_at: Option<Duration>,
-    protected: Vec<ProtectedVm>,
-    /// Whether the last lease renewal succeeded.
-    is_renewed: bool,
+    written: FencedVms,
+    /// Whether the file was written by this process.
+    is_own: bool,
+    /// Whether a failure has been logged since the last success.
+    has_failed: bool,
+    missed_checks: u32,
 }
 
 impl LeaseHolder {
-    /// Loads the host's lease from its file. Pass `has_guests = false` if the hypervisor only
+    /// Loads the lease of `host` from its file. Pass `has_guests = false` if the hypervisor only
     /// simulates guests. No process is then started to kill them when the lease expires.
-    pub(super) fn open(config: &Config, has_guests: bool) -> io::Result<Self> {
-        let file = LeaseFile::open(&config.data_dir)?;
-        let record = file.read()?;
+    pub(super) fn open(config: &Config, host: HostId, has_guests: bool) -> io::Result<Self> {
+        // systemd sets this variable.
+        let memory = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
+        let renewals =
+            memory.filter(|dir| dir.is_dir()).map(|dir| dir.join(format!("lease-{host}")));
+        let file = LeaseFile::open(&config.data_dir)?.with_renewals_in(renewals);
         let fencer = || FencerHandle::new(&config.data_dir, config.fencer_program.clone());
-        Ok(Self {
-            renewed_at: record.renewed_at(),
-            protected: record.protected,
-            fencer: has_guests.then(fencer),
-            file,
-            is_renewed: true,
-        })
+        let (written, fencer) = (file.read()?, has_guests.then(fencer));
+        Ok(Self { file, fencer, written, is_own: false, has_failed: false, missed_checks: 0 })
     }
 
-    /// Returns the send time of the latest heartbeat acknowledged since boot.
-    pub(super) fn renewed_at(&self) -> Option<Duration> {
-        self.renewed_at
+    /// The lease in the file.
+    pub(super) fn held(&self) -> HeldLease {
+        self.written.held
     }
 
-    /// Updates the lease file's list of VMs that may run only while this host holds a lease.
+    /// Writes the lease and the VMs that depend on it, if either has changed.
     pub(super) fn sync_protected(&mut self, core: &HostReconciler) -> io::Result<()> {
-        let protected = core.protected().map(|(vm, since)| ProtectedVm {
-            id: vm.id,
-            name: vm.name.clone(),
-            since: since.map(Millis::from),
-        });
-        let protected: Vec<ProtectedVm> = protected.collect();
-        if protected != self.protected {
-            self.file.write(self.renewed_at, protected.clone())?;
-            self.protected = protected;
+        let vms =
+            FencedVms { held: core.lease(), protected: core.protected().map(|vm| vm.id).collect() };
+        if vms.protected == self.written.protected && self.is_own {
+            return self.sync(core);
+        }
+        self.file.write(&vms)?;
+        (self.written, self.is_own) = (vms, true);
+        Ok(())
+    }
+
+    /// Writes the lease if it has changed. Fails only if the file would then promise too much.
+    pub(super) fn sync(&mut self, core: &HostReconciler) -> io::Result<()> {
+        let (held, known) = (core.lease(), self.written.held);
+        let is_renewal = held.lease.expires_at > known.lease.expires_at
+            && held.is_confirmed == known.is_confirmed;
+        if held == known || (is_renewal && self.written.protected.is_empty()) {
+            return Ok(());
+        }
+        let vms = FencedVms { held, ..self.written.clone() };
+        match self.file.renew(&vms) {
+            Ok(()) => (self.written, self.has_failed) = (vms, false),
+            Err(error) if !is_renewal => return Err(error),
+            Err(error) if !std::mem::replace(&mut self.has_failed, true) => {
+                tracing::error!(%error, "cannot renew the lease");
+            }
+            Err(_) => {}
         }
         Ok(())
     }
 
-    /// Renews the host's lease, counting from the heartbeat's send time `sent`. Returns whether the
-    /// renewal succeeded. It fails unless the fencer process is running, because that process must
-    /// stop the VMs if the agent hangs.
-    pub(super) fn renew(&mut self, sent: Duration) -> bool {
-        let renewed = self.fencer.as_mut().map_or(Ok(true), FencerHandle::ensure_running).and_then(
-            |is_running| {
-                if is_running {
-                    self.renewed_at = self.renewed_at.max(Some(sent));
-                    if !self.protected.is_empty() {
-                        self.file.write(self.renewed_at, self.protected.clone())?;
-                    }
-                }
-                Ok(is_running)
-            },
-        );
-        let was_renewed = std::mem::replace(&mut self.is_renewed, matches!(renewed, Ok(true)));
-        match renewed {
-            Err(error) if was_renewed => tracing::error!(%error, "cannot renew lease"),
-            Ok(false) if was_renewed => {
-                tracing::warn!("the fencer is not running; VMs that need a lease will not start");
-            }
-            _ => {}
+    /// Returns whether the fencer runs, and starts it if no service manager does. The host takes no
+    /// lease without it, because that process must stop the VMs if the agent hangs.
+    pub(super) fn check_fencer(&mut self) -> bool {
+        let checked = self.fencer.as_mut().map_or(Ok(true), FencerHandle::ensure_running);
+        let is_running = matches!(checked, Ok(true));
+        self.missed_checks = if is_running { 0 } else { self.missed_checks.saturating_add(1) };
+        // The first check may be the one that starts it.
+        if self.missed_checks == 2 {
+            let error = checked.err().map(|error| error.to_string());
+            tracing::warn!(
+                error,
+                "the fencer is not running; this host's HA VMs will not fail over"
+            );
         }
-        self.is_renewed
+        is_running
     }
 }

@@ -2,8 +2,8 @@
 //! collects the status of replicas for the leader.
 
 use novacron_agent_core::HostReconciler;
-use novacron_protocol::Generation;
 use novacron_protocol::storage::replica::{DesiredReplica, ObservedReplica, ReplicationSide};
+use novacron_protocol::wire::desired::DesiredVersion;
 use tokio::sync::watch;
 
 use crate::replication::{
@@ -20,7 +20,7 @@ pub(super) struct ReplicationTracker {
     /// Value of [`HostReconciler::report_version`] when the list of VMs to replicate was last
     /// built. A different value means that VM states may have changed, so the list must be rebuilt.
     version: Option<u64>,
-    generation: Option<Generation>,
+    synced: Option<DesiredVersion>,
     observed: Vec<ObservedReplica>,
 }
 
@@ -31,14 +31,14 @@ impl ReplicationTracker {
         statuses_rx: watch::Receiver<SenderStatuses>,
     ) -> Self {
         let replicas_rx = replica_store.watch();
-        let (version, generation) = (None, None);
+        let (version, synced) = (None, None);
         Self {
             replica_store,
             jobs_tx,
             replicas_rx,
             statuses_rx,
             version,
-            generation,
+            synced,
             observed: Vec::new(),
         }
     }
@@ -47,9 +47,9 @@ impl ReplicationTracker {
     /// the replica status to report to the leader.
     pub(super) fn sync(&mut self, core: &HostReconciler) -> &[ObservedReplica] {
         let desired = core.desired();
-        let is_new = self.generation != Some(desired.generation);
+        let is_new = self.synced != Some(desired.version());
         if is_new {
-            self.generation = Some(desired.generation);
+            self.synced = Some(desired.version());
             self.replica_store.handle_desired(desired);
         }
         if self.version != Some(core.report_version()) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use novacron_agent_core::HostReconciler;
 use novacron_agent_core::leadership::Leadership;
 use novacron_protocol::host::HostInventory;
+use novacron_protocol::site::register::Proposal;
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport};
@@ -98,6 +99,18 @@ impl Reporter {
         if let Some(session) = self.session(uplink) {
             sent(&session, TrafficClass::Lease, &FromAgent::Heartbeat(heartbeat));
         }
+    }
+
+    /// Asks the control plane for its vote. Any member passes the request on, if the leader is unknown.
+    pub(super) fn send_proposal(&self, uplink: &Uplink, proposal: Box<Proposal>) {
+        if let Some(session) = self.session(uplink).or_else(|| uplink.sessions().pop()) {
+            sent(&session, TrafficClass::Lease, &FromAgent::Propose(proposal));
+        }
+    }
+
+    /// Whether there is a session to the leader.
+    pub(super) fn is_connected(&self) -> bool {
+        self.reported.is_some()
     }
 
     /// Completes when a rate-limited report may be sent.

@@ -16,7 +16,8 @@ use novacron_protocol::encoding::record;
 use novacron_protocol::schedule::{AttemptStatus, CronTimes, DesiredSchedule, RunReport};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
-use novacron_protocol::{Generation, ObjectId, Timestamp, VmId};
+use novacron_protocol::wire::desired::DesiredVersion;
+use novacron_protocol::{ObjectId, Timestamp, VmId};
 use novacron_transport::Links;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -38,7 +39,7 @@ pub(super) struct ScheduleRunner {
     path: PathBuf,
     /// Always equal to the content of the file, as far as runs are concerned.
     jobs: HostJobs,
-    generation: Generation,
+    synced: DesiredVersion,
     schedules: BTreeMap<ObjectId, (DesiredSchedule, CronTimes)>,
     attempts: BTreeMap<JobId, AttemptTask>,
 }
@@ -47,8 +48,8 @@ impl ScheduleRunner {
     pub(super) fn open(dir: &Path, actions: VmActions, links: Arc<Links>, clock: Clock) -> Self {
         let path = dir.join(FILE);
         let jobs = load(&path, clock.timestamp());
-        let (generation, schedules, attempts) = Default::default();
-        Self { actions, links, clock, path, jobs, generation, schedules, attempts }
+        let (synced, schedules, attempts) = Default::default();
+        Self { actions, links, clock, path, jobs, synced, schedules, attempts }
     }
 
     /// Runs until the event loop ends.
@@ -70,15 +71,15 @@ impl ScheduleRunner {
 
     /// Reads the journaled schedules, and returns the VMs for which runs may start.
     async fn refresh(&mut self) -> Option<BTreeSet<VmId>> {
-        let known = self.generation;
+        let known = self.synced;
         let read = self.actions.with_reconciler(move |core| {
             let set = core.desired();
             let vms = set.schedules.iter().flat_map(|schedule| schedule.vms.keys().copied());
             let owned = BTreeSet::from_iter(vms.filter(|vm| core.may_run_schedules(*vm)));
-            (owned, (set.generation != known).then(|| (set.generation, set.schedules.clone())))
+            (owned, (set.version() != known).then(|| (set.version(), set.schedules.clone())))
         });
         let (owned, changed) = read.await.ok()?;
-        if let Some((generation, schedules)) = changed {
+        if let Some((synced, schedules)) = changed {
             let parsed = schedules.into_iter().filter_map(|it| match it.settings.times() {
                 Ok(times) => Some((it.id, (it, times))),
                 Err(error) => {
@@ -86,7 +87,7 @@ impl ScheduleRunner {
                     None
                 }
             });
-            (self.generation, self.schedules) = (generation, parsed.collect());
+            (self.synced, self.schedules) = (synced, parsed.collect());
         }
         Some(owned)
     }

@@ -1,4 +1,5 @@
-//! Takes the guests down before the host, while the event loop keeps renewing the lease.
+//! Takes the guests down before the host, and leaves the site in order. The event loop keeps
+//! renewing the lease meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,9 @@ use crate::blocking;
 use crate::replication::{ReplicationJob, ReplicationJobs, SenderStatuses};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for the site to lengthen this host's lease, and to replace it as a voter.
+const SITE_TIMEOUT: Duration = Duration::from_secs(3);
+const SITE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time for all guests. systemd forces the machine off after 30 minutes.
 const GUESTS_TIMEOUT: Duration = Duration::from_secs(26 * 60);
 /// Time for the last update of the replicas.
@@ -35,12 +39,28 @@ pub(super) struct ShutdownDriver {
 }
 
 impl ShutdownDriver {
-    /// Completes when the agent may exit, which is at once unless the whole host is shutting down.
-    pub(super) async fn run(self) {
+    /// Completes when the agent may exit. If the whole host is shutting down and it `has_guests`, they
+    /// stop first.
+    pub(super) async fn run(self, has_guests: bool) {
         systemd::delay_stop(STALL_TIMEOUT, "stopping");
-        if !blocking::run_long(systemd::is_machine_stopping).await.unwrap_or(false) {
-            return;
+        let stays_up =
+            !has_guests || !blocking::run_long(systemd::is_machine_stopping).await.unwrap_or(false);
+        if !stays_up {
+            self.take_guests_down().await;
         }
+        with_reconciler(&self.inputs_tx, move |core| core.begin_stop(stays_up)).await;
+        let is_ready = |core: &mut HostReconciler| core.is_ready_to_stop(clock::since_boot());
+        let left = async {
+            while with_reconciler(&self.inputs_tx, is_ready).await == Some(false) {
+                sleep(SITE_POLL_INTERVAL).await;
+            }
+        };
+        if timeout(SITE_TIMEOUT, left).await.is_err() {
+            tracing::warn!("the other hosts of the site have not confirmed that this agent stops");
+        }
+    }
+
+    async fn take_guests_down(&self) {
         tracing::info!("the host is shutting down; stopping guests");
         let begin = |core: &mut HostReconciler| core.begin_shutdown(clock::since_boot());
         with_reconciler(&self.inputs_tx, begin).await;

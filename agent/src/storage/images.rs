@@ -127,6 +127,11 @@ impl ImageStore {
         self.dir.join(digest.to_string())
     }
 
+    /// Whether all files of the image `boot` are there.
+    pub fn is_complete(&self, boot: &ImageBoot) -> bool {
+        boot.files.iter().all(|file| self.has(file).unwrap_or(false))
+    }
+
     /// Downloads any missing files of the boot image and ISO of `vm`. Cancel safe.
     ///
     /// # Errors

@@ -11,8 +11,9 @@ use std::time::Duration;
 use novacron_protocol::limits::POOL_MESSAGE_LEN_MAX;
 use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolHealth, PoolReport};
 use novacron_protocol::vm::TargetState;
+use novacron_protocol::wire::desired::DesiredVersion;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
-use novacron_protocol::{ByteCount, Generation, ObjectId, VmId};
+use novacron_protocol::{ByteCount, ObjectId, VmId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,7 +43,7 @@ const STATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the pools in step with the desired state, and produces the host's reports on them.
 pub(crate) struct PoolMonitor {
     copier: DiskCopier,
-    generation: Option<Generation>,
+    synced: Option<DesiredVersion>,
     tasks: BTreeMap<ObjectId, (Arc<PoolWorker>, JoinHandle<()>)>,
     reports_tx: watch::Sender<Vec<PoolReport>>,
 }
@@ -59,7 +60,7 @@ struct PoolWorker {
 impl PoolMonitor {
     pub(crate) fn new(copier: DiskCopier) -> Self {
         let (tasks, reports_tx) = Default::default();
-        Self { copier, generation: None, tasks, reports_tx }
+        Self { copier, synced: None, tasks, reports_tx }
     }
 
     /// Subscribes to the reports. The volumes that a report refers to are listed before it is sent.
@@ -69,7 +70,7 @@ impl PoolMonitor {
 
     /// Applies the pools of `set`. Call this before starting any VM task for it.
     pub(crate) fn sync(&mut self, set: &DesiredSet) {
-        if self.generation.replace(set.generation) == Some(set.generation) {
+        if self.synced.replace(set.version()) == Some(set.version()) {
             return;
         }
         let (files, is_wanted) = (&self.copier.vms, |id| set.pools.iter().any(|it| it.id == id));

@@ -14,7 +14,7 @@ const ROOT: &Headings = &[
     ("Automation", "group schedule inventory completions"),
     ("Monitoring", "alert event metrics audit dwcp support-bundle"),
     ("Capacity", "rebalance forecast what-if usage"),
-    ("Cluster", "cluster member token upgrade ha chaos key peer recovery"),
+    ("Cluster", "cluster site member token upgrade ha chaos key peer recovery"),
     ("Your login", "login logout context auth"),
     ("Access control", "project user role binding api-token secret"),
 ];

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use novacron_api::host::{
     ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, RenameHost,
 };
-use novacron_client::JsonResponse;
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::Name;
 use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
 
@@ -20,6 +20,7 @@ use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::resolve;
+use novacron_api::resource::ResourceManifest;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
@@ -60,7 +61,8 @@ pub(crate) enum HostCommand {
     /// Confirm that an unreachable host is powered off, and fail over its HA VMs now
     ///
     /// Verify the power state first. If the host is still running, two copies of each failed-over
-    /// VM run until the host reconnects to the control plane.
+    /// VM run until the host reaches its site or the control plane. With --local, the host on which
+    /// the command runs takes the VMs over without the control plane.
     ConfirmDown {
         /// Name or ID of the host
         host: String,
@@ -101,6 +103,14 @@ pub(crate) enum HostCommand {
         end: bool,
         #[command(flatten)]
         options: drain::DrainOptions,
+    },
+    /// Move a host and its VMs to another site
+    Move {
+        /// Name or ID of the host
+        host: String,
+        /// Name of the site, or `default`
+        #[arg(long)]
+        site: Name,
     },
     /// Rename a host without affecting its VMs
     Rename {
@@ -161,6 +171,17 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             client.post(&path(&host, "rename")?, &RenameHost { name })?,
             &format!("the new name of {host}"),
         ),
+        HostCommand::Move { host, site } => {
+            let HostView { meta, mut spec, .. } = resolve::find::<HostView>(client, &host)?.view;
+            let state = format!("in site {site}");
+            spec.site = Some(site);
+            let (target, manifest) =
+                (format!("/hosts/{}", meta.id), ResourceManifest::new(meta.name, spec));
+            report(
+                client.execute(&ApiRequest::replace(&target, &manifest, meta.etag))?.json()?,
+                &state,
+            )
+        }
         HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),

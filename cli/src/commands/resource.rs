@@ -171,6 +171,11 @@ pub(crate) fn query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>
     pairs.collect::<String>().replacen('&', "?", 1)
 }
 
+/// Adds the label of `site` to the `KEY=VALUE` arguments that select hosts.
+pub(super) fn with_site(labels: &[String], site: Option<&novacron_protocol::Name>) -> Vec<String> {
+    labels.iter().cloned().chain(site.map(|site| format!("site={site}"))).collect()
+}
+
 /// Validates one `KEY=VALUE` argument.
 pub(super) fn parse_label(text: &str) -> Result<String, String> {
     Labels::from_pairs([text]).map(|_| text.to_owned()).map_err(|error| error.to_string())

@@ -18,6 +18,7 @@ mod operation;
 mod pool;
 mod references;
 mod scheduling;
+mod site;
 mod token;
 mod transaction;
 mod trash;
@@ -26,6 +27,7 @@ mod vm;
 
 use novacron_protocol::{LogIndex, Millis};
 
+use self::site::SiteInputs;
 pub(crate) use self::transaction::HostPurpose;
 use self::transaction::{HostPreference, Transaction};
 use crate::command::{
@@ -84,6 +86,9 @@ impl State {
         if self.cluster.is_none() || envelope.version > self.version {
             self.version = envelope.version;
         }
+        let has_sites =
+            !self.sites.voters.is_empty() || matches!(envelope.command, Command::Site(_));
+        let site_inputs = has_sites.then(|| SiteInputs::of(self));
         let mut tx = Transaction::of(self, envelope, preference);
         let earlier_vms = tx.watch_security_peers();
         let applied = tx.execute(&envelope.command);
@@ -94,6 +99,7 @@ impl State {
             tx.update_schedule_targets();
             tx.update_security_peers(earlier_vms);
             tx.update_accounts(&envelope.command);
+            site_inputs.inspect(|before| tx.update_sites(before));
         }
         if let Some(key) = &envelope.request {
             self.requests.record(key, applied.clone());
@@ -135,6 +141,7 @@ impl Transaction<'_> {
             Command::Rebalance(command) => self.execute_rebalance(command),
             Command::Repository(command) => self.execute_repository(command),
             Command::Schedule(command) => self.execute_schedule(command),
+            Command::Site(command) => self.execute_site(command),
             Command::Trash(command) => self.execute_trash(command),
             Command::Upgrade(command) => self.execute_upgrade(command),
             Command::Pki(command) => self.execute_pki(command),
@@ -205,7 +212,7 @@ impl Transaction<'_> {
             C::RemoveLost { host } => self.remove_lost_host(*host),
             C::Rename { host, name } => self.rename_host(*host, name),
             C::Replace { host } => self.replace_host(*host),
-            C::Adopt { host, inventory } => self.adopt_host(*host, inventory),
+            C::Adopt { host, inventory, site } => self.adopt_host(*host, inventory, site.as_ref()),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),
             C::ResyncPools { host, held } => self.resync_pools(*host, held),
             C::ResyncReplicas { host, vms, senders } => self.resync_replicas(*host, vms, senders),

@@ -21,6 +21,7 @@ mod pki;
 mod rebalance;
 mod repository;
 mod schedule;
+mod site;
 mod trash;
 mod upgrade;
 mod vm;
@@ -47,6 +48,7 @@ pub use self::pki::PkiCommand;
 pub use self::rebalance::RebalanceCommand;
 pub use self::repository::{CatalogChange, RepositoryCommand, TaskSummary};
 pub use self::schedule::ScheduleCommand;
+pub use self::site::{ReportedTakeover, SiteCommand};
 pub use self::trash::TrashCommand;
 pub use self::upgrade::{MemberRelease, UpgradeCommand, UpgradeProgress};
 pub use self::vm::{BootTestRequest, NewClone, NewVm, StartPolicy, VmCommand};
@@ -86,6 +88,7 @@ pub enum Command {
     Upgrade(UpgradeCommand),
     Federation(FederationCommand),
     Trash(TrashCommand),
+    Site(SiteCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -202,6 +205,7 @@ impl Command {
                 | TrashCommand::SetRetention(_)
                 | TrashCommand::Age(_),
             ) => Version::FIRST,
+            Self::Site(_) => Version::FIRST,
             Self::Federation(_) => Version::FEDERATION,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),

@@ -3,6 +3,7 @@
 //! Alerts, `novacron doctor` and the overview's problems all come from it.
 
 mod checks;
+mod site;
 
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::metrics::alert::AlertSeverity;
@@ -104,6 +105,8 @@ conditions! {
         "host-unreachable": Outage, Some("host-unreachable"), each!(host_unreachable),
             "check that novacron-agent is running, that the host's clock is right, and that it reaches the members over \
              UDP; if it is definitely powered off, run `novacron host confirm-down NAME`";
+        "host-without-lease": Outage, GENERAL, each!(host_without_lease),
+            "check that it reaches the other hosts of its site; if they are off, confirm that with `novacron host confirm-down`";
         "host-in-maintenance": Notice, None, each!(host_in_maintenance),
             "run `novacron host uncordon NAME` after the maintenance";
         "host-joining": Notice, GENERAL, each!(host_joining),
@@ -122,6 +125,7 @@ conditions! {
         "vm-rule-broken": Warning, GENERAL, checks::rule_violations,
             "move it with `novacron vm migrate NAME`, or change the rule";
         "vm-replica-stale": Warning, GENERAL, each!(vm_replica), "run `novacron vm show NAME` for the reason";
+        "vm-unprotected": Warning, GENERAL, each!(vm_unprotected), "run `novacron site show` for the VM's site";
         "vm-machine-type": Notice, None, each!(vm_machine_type),
             "remove any version from the VM's `machine`, run `novacron vm repin NAME`, and restart it";
         "group-short": Warning, GENERAL, each!(group_short), "run `novacron group show NAME`";

@@ -15,12 +15,13 @@ pub(crate) mod preemption;
 pub(crate) mod rebalance;
 pub mod reserve;
 pub mod rules;
+pub(crate) mod site;
 pub mod upgrade;
 
 pub(crate) use self::filter::describe;
 pub use self::filter::{
-    FilterReason, reasons_against, reasons_against_move, reasons_against_replica,
-    reasons_against_resize,
+    FilterReason, reasons_against, reasons_against_move, reasons_against_named_move,
+    reasons_against_replica, reasons_against_resize,
 };
 use self::filter::{reasons_against_move_with, reasons_against_with};
 use self::rules::RuleSet;
@@ -69,7 +70,11 @@ fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReaso
         let is_other = !reasons.is_empty() && vm.status.host != Some(host.meta.id);
         is_other.then(|| format!("{host}: {}", describe(vm, &reasons)))
     };
+    // The hosts of other sites would crowd out those that matter.
+    let [near, far] = [false, true].map(|is_far| {
+        state.hosts().filter(move |host| site::is_elsewhere(state, vm, host) == is_far)
+    });
     let rejections: Vec<String> =
-        state.hosts().filter_map(rejection).take(HOSTS_NAMED_MAX).collect();
+        near.chain(far).filter_map(rejection).take(HOSTS_NAMED_MAX).collect();
     if rejections.is_empty() { "there is no other host".to_owned() } else { rejections.join(" / ") }
 }

@@ -16,6 +16,7 @@ pub mod pool;
 pub mod request;
 pub mod restore;
 pub mod scheduling;
+pub mod site;
 pub mod token;
 pub mod trash;
 pub mod user;
@@ -70,6 +71,7 @@ macro_rules! registry {
             PeerToken(peer_tokens: federation::peer::PeerTokenSpec),
             Reservation(reservations: federation::reservation::ReservationSpec),
             RecoveryPlan(recovery_plans: novacron_protocol::federation::recovery::RecoveryPlanSpec),
+            Site(sites: novacron_protocol::site::SiteSpec),
         }
     };
 }
@@ -178,7 +180,7 @@ impl ResourceKind {
             Self::Drill => AccessKind::Drills,
             Self::Peer | Self::PeerToken => AccessKind::Peers,
             Self::Network => AccessKind::Networks,
-            Self::Host => AccessKind::Hosts,
+            Self::Host | Self::Site => AccessKind::Hosts,
             Self::Image => AccessKind::Images,
             Self::Vm | Self::InstanceGroup => AccessKind::Vms,
             Self::Reservation | Self::RecoveryPlan => AccessKind::Vms,

@@ -84,7 +84,7 @@ pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
 pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let is_feasible = |host: &&Host| reasons_against_replica(state, vm, host).is_empty();
     let current = vm.status.replicas.current().and_then(|replica| state.host(replica.host));
-    let standby = state.failover_reserve.standby_of(vm.meta.id);
+    let standby = state.failover_reserve.standby_of(vm.meta.id).filter(|_| state.keeps_reserve());
     let meets_rules = colocation::suits_replica(state, vm);
     if let Some(host) = current.filter(is_feasible)
         && (meets_rules(host) || !state.hosts().any(|it| meets_rules(it) && is_feasible(&it)))

@@ -27,6 +27,7 @@ pub mod sealed;
 pub mod selection;
 mod site;
 pub mod snapshot;
+mod standby;
 mod trash;
 
 use std::collections::BTreeMap;
@@ -41,7 +42,7 @@ use novacron_protocol::storage::replica::{
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::TargetState;
-use novacron_protocol::wire::desired::DesiredSet;
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
     ClusterId, HostId, ImageId, LogIndex, MemberId, Millis, Name, ObjectId, OperationId, Timestamp,
@@ -50,6 +51,7 @@ use novacron_protocol::{
 use serde::{Deserialize, Serialize};
 
 use self::idempotency::RequestLog;
+pub(crate) use self::site::TakeoverNews;
 use crate::audit::AuditLog;
 use crate::command::RequestKey;
 use crate::outcome::ApplyResult;
@@ -70,6 +72,7 @@ use crate::resources::restore::{RecoveryMode, RestoreInfo};
 use crate::resources::scheduling::rebalance::RebalancerState;
 use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::scheduling::usage::UsageLedger;
+use crate::resources::site::SiteLedger;
 use crate::resources::token::Token;
 use crate::resources::trash::Trash;
 use crate::resources::user::User;
@@ -124,6 +127,8 @@ pub struct State {
     pub(crate) ended_incoming_moves: Vector<(ClusterId, OperationId)>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) trash: Trash,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) sites: SiteLedger,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -461,7 +466,18 @@ impl State {
         let host = self
             .host(host)
             .filter(|host| !host.status.needs_resync && self.recovery_mode.is_none())?;
-        let placed = self.vms_on(host.meta.id).map(|vm| vm.desired_on(host.meta.id));
+        let has_plans = host.status.site.is_some() && self.room_beside_site(host.meta.id).is_some();
+        let placed = self.vms_on(host.meta.id).map(|vm| {
+            let standby = vm
+                .status
+                .standby
+                .as_ref()
+                .filter(|_| has_plans && vm.status.host == Some(host.meta.id));
+            DesiredVm {
+                failover: standby.map(|it| it.plan.clone().into()),
+                ..vm.desired_on(host.meta.id)
+            }
+        });
         let mut vms: Vec<_> = placed.chain(host.status.leftovers.iter().cloned()).collect();
         vms.sort_unstable_by_key(|entry| entry.id);
         let (generation, disarmed) = (host.status.generation, self.disarmed.is_some());
@@ -486,6 +502,13 @@ impl State {
             disarmed,
             vms,
             replicas,
+            site: host.status.site.as_deref().cloned().map(Box::new),
+            standby: self
+                .sent_standby_vms(host.meta.id)
+                .into_iter()
+                .filter_map(Vm::desired_on_standby)
+                .collect(),
+            local_changes: 0,
             pools: self.desired_pools(host),
             purges: self.desired_purges(host),
             foreign_clusters: self.foreign_trust_on(host.meta.id),

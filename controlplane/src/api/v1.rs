@@ -14,6 +14,7 @@ mod metrics;
 mod network;
 mod operation;
 mod scheduling;
+mod site;
 mod storage;
 mod token;
 mod view;
@@ -46,6 +47,7 @@ pub(super) fn routes() -> RouteTable {
         identity::login::group(),
         identity::api_token::group(),
         identity::access::binding::group(),
+        site::group(),
         token::group(),
         member::group(),
         host::group(),

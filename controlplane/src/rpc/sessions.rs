@@ -41,6 +41,7 @@ use crate::raft::{RaftHandle, SnapshotRejection};
 use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::site_links::SiteLinks;
+use crate::rpc::witness::Witness;
 use crate::secrets::Keyring;
 use crate::tasks::upgrade::UpgradeService;
 use crate::telemetry::Telemetry;
@@ -243,6 +244,7 @@ impl SessionServer {
     }
 
     async fn receive_from_agent(&self, session: &Session, host: HostId) -> SessionError {
+        let witness = Witness::new(self.cluster.clone(), self.admission.clock);
         loop {
             let bytes = match session.recv().await {
                 Ok((_, bytes)) => bytes,
@@ -260,6 +262,13 @@ impl SessionServer {
                     {
                         // A host that gets no response falls back to an equal share.
                         let _ = session.try_send(TrafficClass::Command, &ToAgent::LinkGrant(grant));
+                    }
+                    continue;
+                }
+                Ok(FromAgent::Propose(proposal)) => {
+                    if !witness.vote(session, host, proposal) {
+                        let reason = "it asked for a vote on the lease of a host outside its site";
+                        self.auditor.record(Actor::Host(host), "vote", reason.to_owned());
                     }
                     continue;
                 }

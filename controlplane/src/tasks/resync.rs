@@ -155,7 +155,8 @@ impl HostResyncer {
             self.keyring.seal_vm(vm).await?;
         }
         if self.cluster.state().host(host).is_none() {
-            self.propose(HostCommand::Adopt { host, inventory }.into()).await?;
+            let site = desired.site.as_ref().and_then(|site| site.name.parse().ok());
+            self.propose(HostCommand::Adopt { host, inventory, site }.into()).await?;
         }
         let mut held = std::mem::take(&mut desired.pools);
         for pool in &mut held {

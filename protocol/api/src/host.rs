@@ -21,6 +21,9 @@ pub struct HostSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 16)]
     pub taints: Vec<Taint>,
+    /// The host's site. It replaces the label `site` in the agent's configuration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
 }
 
 /// Request body of `POST /hosts/{host}/rename`.

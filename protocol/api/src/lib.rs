@@ -35,6 +35,7 @@ pub mod resource;
 pub mod schedule;
 pub mod scheduling;
 pub mod search;
+pub mod site;
 pub mod token;
 pub mod trash;
 pub mod user;

@@ -1,7 +1,7 @@
 //! Join tokens.
 
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{HostId, MemberId, Millis, TokenId, UtcTime};
+use novacron_protocol::{HostId, MemberId, Millis, Name, TokenId, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use crate::resource::ResourceMeta;
@@ -25,6 +25,9 @@ pub struct CreateToken {
     /// member is removed permanently once the new member has caught up with the Raft log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<MemberId>,
+    /// The site of the hosts that join with the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
 }
 
 /// Minimum lifetime of a join token.
@@ -64,6 +67,9 @@ pub struct TokenView {
     /// The member that the joining member replaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<MemberId>,
+    /// The site of the hosts that join with the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
     /// Whether the token can still be used.
     pub valid: bool,
 }

@@ -141,6 +141,12 @@ pub struct VmView {
     /// The migration to or from another cluster. Both clusters list the VM until it ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_migration: Option<ClusterMigrationView>,
+    /// The host that takes an HA VM over without the control plane.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Name>,
+    /// Why an HA VM would not restart by itself if its host failed now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unprotected: Option<String>,
     /// Status of the VM's disk replica, if one exists or is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaView>,

@@ -3,7 +3,8 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{HostId, Millis, Name, ObjectId, OperationId, UtcTime};
+use crate::storage::trash::derived_id;
+use crate::{HostId, Millis, Name, ObjectId, OperationId, UtcTime, VmId};
 
 /// A request to a VM's host to fill the VM's disks from a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +24,16 @@ pub struct DesiredRestore {
     /// In a failover, the host and the epoch of the disks that the backup stands in for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_disks: Option<(HostId, u64)>,
+}
+
+impl DesiredRestore {
+    /// Returns this restore for the takeover of `vm` in `epoch`. The host and the control plane
+    /// arrive at the same id, so the disks are not installed again when the control plane catches up.
+    #[must_use]
+    pub fn for_takeover(&self, vm: VmId, epoch: u64) -> Self {
+        let id = OperationId::from_uuid(derived_id(vm.as_uuid(), &epoch.to_le_bytes()));
+        Self { id, ..self.clone() }
+    }
 }
 
 /// The reason for a restore, which determines how a failure is handled.

@@ -53,6 +53,9 @@ pub struct PlacementRules {
     /// When the VM may be placed on a cloud host. Defaults to `never`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cloud: CloudPolicy,
+    /// Whether drains, replicas and failover may choose a host outside the VM's site.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub across_sites: bool,
 }
 
 /// Relates a VM to other VMs of its project. The rule also constrains the selected VMs.
@@ -129,6 +132,7 @@ impl Default for PlacementRules {
             preempt: false,
             preemptible: false,
             rebalance: true,
+            across_sites: false,
             cloud: CloudPolicy::Never,
         }
     }

@@ -163,6 +163,21 @@ impl Labels {
         Self::parse(pairs.into_iter().map(split).collect::<Result<_, _>>()?)
     }
 
+    /// Returns these labels with `key` set to `value`. The last of the others give way if the limits
+    /// leave no room.
+    #[must_use]
+    pub fn with(&self, key: &'static str, value: &Name) -> Self {
+        let mut others = BTreeMap::from(self.clone());
+        others.remove(key);
+        loop {
+            let pairs = others.clone().into_iter().chain([(key.to_owned(), value.to_string())]);
+            match Self::parse(pairs.collect()) {
+                Err(_) if others.pop_last().is_some() => {}
+                result => return result.unwrap_or_default(),
+            }
+        }
+    }
+
     pub fn value(&self, key: &str) -> Option<&str> {
         self.iter().find(|(own, _)| *own == key).map(|(_, value)| value)
     }

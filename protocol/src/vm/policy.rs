@@ -55,8 +55,8 @@ pub enum OnDisconnect {
     Keep,
     /// The VM is stopped after the control plane has been unreachable for this long.
     StopAfter(Millis),
-    /// The host forces the VM off before the host's lease expires, so that another host can safely
-    /// start the VM.
+    /// The host forces the VM off when it loses its lease from the other hosts of its site. A lost
+    /// uplink alone does not stop the VM.
     Fence,
 }
 
@@ -70,15 +70,13 @@ pub enum HaPolicy {
     #[default]
     None,
     /// Once the failed host's lease has expired, the VM restarts from its disks in shared pools, or
-    /// from its replica. Unless its pools fence, the VM runs only while its host can reach the
-    /// control plane.
+    /// from its replica. Unless its pools fence, the VM runs only while its host holds a lease.
     Restart,
     /// For stateless VMs: once the failed host's lease has expired, the VM starts on another host
-    /// from its image, with empty data disks. The VM runs only while its host can reach the control
-    /// plane.
+    /// from its image, with empty data disks. The VM runs only while its host holds a lease.
     Recreate,
     /// Once the failed host's lease has expired, the VM is restored on another host from its latest
-    /// backup. The VM runs only while its host can reach the control plane.
+    /// backup. The VM runs only while its host holds a lease.
     Restore,
 }
 

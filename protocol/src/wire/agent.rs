@@ -21,12 +21,14 @@ use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
 use crate::scheduling::cloud::{CloudOffer, OFFER_ENTRIES_MAX};
 use crate::scheduling::dedicated::DedicatedInventory;
+use crate::site::register::{Proposal, Register};
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::LocalOverride;
 use crate::wire::join::MemberAddress;
+use crate::wire::site::{EventNumber, SiteReport};
 use crate::wire::site_link::{LinkDemand, LinkGrant};
 use crate::wire::telemetry::trace::VmTrace;
-use crate::{Bitrate, Generation, MemberId, Millis, Term, VmId};
+use crate::{Bitrate, Generation, HostId, MemberId, Millis, Term, VmId};
 
 /// A message from an agent to a member.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -47,6 +49,8 @@ pub enum FromAgent {
     Replicas(Vec<ObservedReplica>),
     /// Asks the leader for a share of the site's bandwidth cap, in traffic class `command`.
     LinkDemand(LinkDemand),
+    /// Asks for the control plane's vote as a witness, in traffic class `lease`.
+    Propose(Box<Proposal>),
 }
 
 /// Error decoding or validating an agent's message.
@@ -62,6 +66,8 @@ pub enum FromAgentError {
     RateTooLow(Bitrate),
     #[error("text field has {0} bytes; the limit is {TEXT_LEN_MAX}")]
     TextTooLong(usize),
+    #[error("a lease record or the report on the site is invalid")]
+    Site,
 }
 
 impl FromAgent {
@@ -74,6 +80,9 @@ impl FromAgent {
         match &message {
             Self::Heartbeat(_) | Self::LinkDemand(_) => {}
             Self::Inventory(inventory) => check_inventory(inventory)?,
+            Self::Propose(proposal) if proposal.is_valid() => {}
+            Self::Propose(_) => return Err(FromAgentError::Site),
+            Self::Report(report) if !report.site.is_valid() => return Err(FromAgentError::Site),
             Self::Report(report) => report.check()?,
             Self::Replicas(replicas) => check_replicas(replicas)?,
             Self::RateMax(rate) => {
@@ -196,7 +205,7 @@ fn check_text(text: &str) -> Result<(), FromAgentError> {
 #[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub struct Heartbeat {
     /// Time at which the heartbeat was sent, on the agent's monotonic clock. The leader echoes the
-    /// value in its lease renewal without interpreting it.
+    /// value without interpreting it.
     pub sent: Millis,
     /// Version of the host's desired state that the agent has stored on disk.
     pub generation: Generation,
@@ -213,6 +222,7 @@ pub struct HostReport {
     pub vms: Vec<ObservedVm>,
     /// VM target states that an operator has set directly on the host, sorted by VM id.
     pub overrides: Vec<(VmId, LocalOverride)>,
+    pub site: SiteReport,
 }
 
 /// A message from a member to an agent.
@@ -227,10 +237,9 @@ pub enum ToAgent {
     /// The host's complete desired state, signed with the cluster CA's key. Sent by the leader, in
     /// traffic class `command`.
     Desired(SignedDesiredSet),
-    /// The leader acknowledges a heartbeat, and thereby renews the host's
-    /// [`lease`](crate::vm::lease) to run high-availability VMs. The lease counts from `sent`, the
-    /// time at which the agent sent the heartbeat.
-    Lease { sent: Millis },
+    /// The leader acknowledges the heartbeat that the agent sent at time `sent`, in traffic class
+    /// `lease`. `stored` is the last of the host's events that the cluster has stored.
+    Acknowledged { sent: Millis, stored: EventNumber },
     /// The host's VMs with a traced operation. If there are any, this precedes [`Self::Desired`] in
     /// the same traffic class.
     Traces(Vec<VmTrace>),
@@ -238,7 +247,19 @@ pub enum ToAgent {
     Reconnect(ReconnectWindow),
     /// The host's share of its site's bandwidth cap, in traffic class `command`.
     LinkGrant(LinkGrant),
+    /// Answers [`FromAgent::Propose`] with the control plane's copy of the register.
+    Vote { installation: u64, register: Box<Register> },
+    /// Asks the agent to have the site release the VMs of `host`, whose lease is revoked; see
+    /// [`LeaseStatus::Released`](crate::site::register::LeaseStatus::Released).
+    Release { host: HostId, generation: Generation },
 }
+
+/// Maximum interval between the heartbeats of a host in a small fleet.
+pub const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
+
+/// A host whose VMs do not depend on the control plane sends one heartbeat in this many intervals,
+/// as long as that keeps them within [`HEARTBEAT_INTERVAL_MAX`].
+pub const IDLE_HEARTBEAT_INTERVALS: u32 = 2;
 
 /// The period over which the hosts spread their attempts to reconnect to a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
@@ -247,15 +268,15 @@ pub struct ReconnectWindow(pub Millis);
 impl ReconnectWindow {
     /// Handshakes per second that leave a member most of a CPU for other work.
     const HOSTS_PER_SECOND: u64 = 250;
-    /// A new leader waits this long for hosts to reconnect, which must not delay a failover.
-    const MAX: Millis = Millis(crate::vm::lease::TTL.as_secs() * 1_000);
+    /// A new leader waits this long for hosts to reconnect before it shows them as disconnected.
+    const MAX: Millis = Millis(20_000);
 
     /// Returns the window for a fleet of `hosts`, in whole seconds. It is zero for a small fleet.
     pub fn for_fleet(hosts: usize) -> Self {
         Self(Millis(hosts as u64 / Self::HOSTS_PER_SECOND * 1_000).min(Self::MAX))
     }
 
-    /// Returns the length of the window, which is at most the duration of a lease.
+    /// Returns the length of the window, which is at most 20 s.
     pub fn duration(self) -> Duration {
         self.0.min(Self::MAX).into()
     }
@@ -281,7 +302,12 @@ mod tests {
             ..ObservedVm::new(VmId::from_uuid(Uuid::from_u128(id)), Generation(1), VmState::Failed)
         };
         let vms = vms.into_iter().map(seen).collect();
-        let report = HostReport { generation: Generation(1), vms, overrides: Vec::new() };
+        let report = HostReport {
+            generation: Generation(1),
+            vms,
+            overrides: Vec::new(),
+            site: Default::default(),
+        };
         FromAgent::from_frame(&codec::encode(&FromAgent::Report(report)).unwrap())
     }
 

@@ -28,6 +28,7 @@ use crate::vm::{
     DiskOrigin, DiskRetention, HaPolicy, HardwareVersion, Nic, OnDisconnect, OneShotAction,
     PlatformPin, StopMode, TargetState, VmSpec, VmState,
 };
+use crate::wire::site::{DesiredSite, FailoverPlan};
 use crate::{ClusterId, Generation, Name, ObjectId, VmId};
 
 /// The desired state of one VM, as sent by the leader to the VM's host.
@@ -113,6 +114,9 @@ pub struct DesiredVm {
     /// Set if a recovery plan has offered the VM to a peer. The agent only stores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<OwnershipClaim>,
+    /// Set if the VM has a standby host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Box<FailoverPlan>>,
 }
 
 impl DesiredVm {
@@ -184,9 +188,28 @@ pub struct DesiredSet {
     /// Set once an operator has given the host credentials for a cloud.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud: Option<Box<DesiredCloud>>,
+    /// `None` on a cloud host, and in the default site until it has an HA VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Box<DesiredSite>>,
+    /// The VMs of other hosts that this host may take over, sorted by id. The networks, firewall,
+    /// schedules and repositories of this set cover them too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standby: Vec<DesiredVm>,
+    /// Counts the changes that the agent has made to its copy of the set, to follow takeovers.
+    #[serde(skip)]
+    pub local_changes: u64,
 }
 
+/// The generation of a [`DesiredSet`] and its [`local_changes`](DesiredSet::local_changes).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DesiredVersion(Generation, u64);
+
 impl DesiredSet {
+    /// Returns a value that grows whenever an agent's copy of the set changes.
+    pub fn version(&self) -> DesiredVersion {
+        DesiredVersion(self.generation, self.local_changes)
+    }
+
     /// Whether `vm` may keep running without a lease, because the pools of all its disks admit
     /// only one writer.
     pub fn is_fenced_by_storage(&self, vm: &DesiredVm) -> bool {

@@ -36,6 +36,12 @@ pub enum LocalRequest {
         vm: String,
         bytes_max: u32,
     },
+    /// Describes the host's site.
+    Site,
+    /// Takes over the VMs of another host of the site, which a person has found to be off.
+    TakeOver {
+        host: String,
+    },
 }
 
 /// A response from the agent's admin socket.
@@ -46,6 +52,27 @@ pub enum LocalResponse {
     /// Console output, lossily converted to UTF-8.
     Console(String),
     Rejected(String),
+    Site(LocalSite),
+    /// The VMs that this host is starting after a takeover.
+    TakenOver(Vec<Name>),
+}
+
+/// The agent's view of its site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalSite {
+    pub name: String,
+    /// Whether this host may start its HA VMs.
+    pub has_lease: bool,
+    pub peers: Vec<LocalPeer>,
+}
+
+/// Another host of the site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalPeer {
+    pub name: Name,
+    pub is_answering: bool,
+    /// Its VMs that have this host as their standby host.
+    pub standby_vms: Vec<Name>,
 }
 
 /// The agent's view of a VM.

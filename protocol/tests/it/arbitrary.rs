@@ -253,7 +253,8 @@ pub(crate) fn from_agent() -> impl Strategy<Value = FromAgent> {
             |(generation, vms)| FromAgent::Report(HostReport {
                 generation,
                 vms,
-                overrides: Vec::new()
+                overrides: Vec::new(),
+                site: Default::default()
             })
         ),
         option::of(any::<u64>().prop_map(Bitrate)).prop_map(FromAgent::RateMax),
@@ -269,7 +270,7 @@ pub(crate) fn to_agent() -> impl Strategy<Value = ToAgent> {
         (desired_set(), vec(any::<u8>(), 0..80)).prop_map(|(set, signature)| ToAgent::Desired(
             SignedDesiredSet { signature, ..SignedDesiredSet::unsigned(&set) }
         )),
-        number(Millis).prop_map(|sent| ToAgent::Lease { sent }),
+        one_of(samples::to_agent()),
     ]
 }
 
@@ -429,6 +430,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             ports: Vec::new(),
             cluster_move: None,
             claim: None,
+            failover: None,
         },
     );
     let replica = (id(VmId::from_uuid), one_of(samples::replication_side()))

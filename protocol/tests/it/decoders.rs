@@ -25,6 +25,7 @@ use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::wire::signed::SignedDesiredSet;
+use novacron_protocol::wire::site::SiteMessage;
 use novacron_protocol::wire::telemetry::{Coverage, SeriesKey};
 use novacron_protocol::{ByteCount, Digest, HostId};
 use proptest::collection::vec;
@@ -77,6 +78,7 @@ fn decoders() -> Vec<Decoder> {
         Decoder::of::<JoinResponse>("join response", small, samples::join_response()),
         Decoder::of::<FromAgent>("from agent", large, samples::from_agent()),
         Decoder::of::<ToAgent>("to agent", large, samples::to_agent()),
+        Decoder::of::<SiteMessage>("site", large, samples::site::site_message()),
         Decoder::of::<DesiredSet>("desired set", large, samples::desired()),
         Decoder::of::<CallRequest>("request", large, samples::request()),
         Decoder::of::<CallResponse>("response", large, samples::response()),

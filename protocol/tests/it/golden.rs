@@ -79,6 +79,7 @@ fn agent_message_encoding_is_stable() {
         [
             bytes_of("from-agent", samples::from_agent()),
             bytes_of("to-agent", samples::to_agent()),
+            bytes_of("site", samples::site::site_message()),
             bytes_of("hypervisor-health", samples::hypervisor_health()),
             bytes_of("vm-state", samples::vm_state()),
             bytes_of("target", samples::target()),

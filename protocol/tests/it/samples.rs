@@ -264,21 +264,24 @@ samples!(from_agent: FromAgent {
         }),
     "inventory": FromAgent::Inventory(_) => FromAgent::Inventory(inventory().into()),
     "report": FromAgent::Report(HostReport {
-        generation: _, vms: _, overrides: _
+        generation: _, vms: _, overrides: _, site: _
     }) => FromAgent::Report(HostReport {
         generation: Generation(7),
         vms: vec![observed(VmState::Running, ""), observed(VmState::Failed, "no such image")],
-        overrides: vec![(vm(), local_override())],
-    }),
+        overrides: vec![(vm(), local_override())], site: site::report() }),
     "link-demand": FromAgent::LinkDemand(_) => FromAgent::LinkDemand(LinkDemand {
         wanted_ppm: [1_000_000, 200],
         usage: [PeriodUsage { start: Timestamp(86_400_000), used: ByteCount(4_000) }; 2],
     }),
+    "propose": FromAgent::Propose(_) => FromAgent::Propose(site::proposal().into()),
     "rate-max": FromAgent::RateMax(_) => FromAgent::RateMax(Some(Bitrate::mbit(20))),
     "replicas": FromAgent::Replicas(_) => FromAgent::Replicas(
         replica_status().into_iter().take(2).map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
     ),
 });
+
+// This follows the macro, because it uses it.
+pub(crate) mod site;
 
 samples!(to_agent: ToAgent {
     "leadership": ToAgent::Leadership { term: _, leader: _ } => ToAgent::Leadership {
@@ -290,7 +293,18 @@ samples!(to_agent: ToAgent {
         signature: vec![0x30, 0x45],
         ..SignedDesiredSet::unsigned(&desired_set())
     }),
-    "lease": ToAgent::Lease { sent: _ } => ToAgent::Lease { sent: Millis(90_000) },
+    "acknowledged": ToAgent::Acknowledged { sent: _, stored: _ } => ToAgent::Acknowledged {
+        sent: Millis(90_000),
+        stored: site::event_number(),
+    },
+    "vote": ToAgent::Vote { installation: _, register: _ } => ToAgent::Vote {
+        installation: 3,
+        register: site::register().into(),
+    },
+    "release": ToAgent::Release { host: _, generation: _ } => ToAgent::Release {
+        host: site::record().host,
+        generation: Generation(7),
+    },
     "link-grant": ToAgent::LinkGrant(_) => ToAgent::LinkGrant(LinkGrant {
         share_ppm: [500_000, 10_000],
         hosts: 3,

@@ -1,6 +1,7 @@
 //! The initial cluster state: one voter, the other members joining, registered hosts and one image.
 
 use novacron_controlplane::raft::{HardState, StoredSnapshot};
+use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::command::{
     ClusterCommand, ImageCommand, NewImage, PeerCommand, Redemption,
@@ -10,7 +11,7 @@ use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::resources::pool::StoragePoolSpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::store::Manifest;
-use novacron_controlplane_core::{Command, State};
+use novacron_controlplane_core::{Command, Rejection, State};
 use novacron_protocol::federation::peer::PeerContact;
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
@@ -48,7 +49,8 @@ pub fn first_state(case: &TestCase) -> State {
     apply(Command::Image(ImageCommand::Import(image(case.scenario))));
     for role in [JoinRole::Member, JoinRole::Host] {
         let (secret, expires_at, uses) = (SECRET, Timestamp(u64::MAX), 100);
-        let spec = TokenSpec { role, secret, expires_at, uses, replaces: None, host: None };
+        let spec =
+            TokenSpec { role, secret, expires_at, uses, replaces: None, host: None, site: None };
         let token = Manifest::unnamed(token(role), spec);
         apply(Command::create(token));
     }
@@ -72,9 +74,26 @@ pub fn first_state(case: &TestCase) -> State {
 pub fn rejoin(node: usize, nonce: Uuid) -> [Command; 2] {
     let (token, role, host) = (TokenId::from_uuid(nonce), JoinRole::Host, host_id(0, node));
     let (secret, expires_at, key) = (SECRET, Timestamp(u64::MAX), Digest::of(nonce.as_bytes()));
-    let spec = TokenSpec { role, secret, expires_at, uses: 1, replaces: None, host: Some(host) };
+    let spec = TokenSpec {
+        role,
+        secret,
+        expires_at,
+        uses: 1,
+        replaces: None,
+        host: Some(host),
+        site: None,
+    };
     let join = Redemption { token, secret, role, key, name: host_name(node), host, member: None };
     [Command::create(Manifest::unnamed(token, spec)), ClusterCommand::Redeem(join).into()]
+}
+
+/// Restores the control plane from `backup` at time `at`, on one new member.
+///
+/// # Errors
+/// If the state machine refuses the backup.
+pub fn restore(backup: State, at: Timestamp) -> Result<State, Rejection> {
+    let (member, images) = (first_member(backup.first_member_after(at)), [image_id()].into());
+    backup.restored(&RestoreParams { at, trusts_clock: false, member, admin: admin(), images })
 }
 
 pub fn cluster_id(cluster: usize) -> ClusterId {

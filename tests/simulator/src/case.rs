@@ -26,6 +26,8 @@ pub enum Scenario {
     Federation,
     /// The contents of disks, replicas, snapshots, backups and the trash
     Data,
+    /// The leases and failovers of one site, with the control plane as its witness
+    Site,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,9 +41,6 @@ pub struct TestCase {
     pub clients: usize,
     pub length: Duration,
     pub faults: Vec<Fault>,
-    /// Whether this test case may create high-availability VMs (`ha = recreate`). If so, the
-    /// simulator keeps clock drift small, because these VMs rely on time-based host leases.
-    pub has_leases: bool,
     /// Whether the high-availability VMs have their disks in a shared pool that fences.
     pub has_shared_pool: bool,
     /// Whether the number of clients or the list of faults was changed, so that the seed alone does
@@ -68,16 +67,22 @@ impl TestCase {
             _ => 3,
         };
         let (hosts, clients) = (2 + rng.index(4), 4 + rng.index(3));
+        // Most sites are small, and a site of more than five hosts has some that do not vote.
+        let hosts = if limits.scenario == Scenario::Site {
+            [2, 2, 2, 3, 3, 3, 4, 6][rng.index(8)]
+        } else {
+            hosts
+        };
         let mut faults = match limits.scenario {
+            Scenario::Site => faults::site::plan(&mut rng, faults::site::WARM_UP..PLANNED, hosts),
             Scenario::Data => faults::plan_for_data(&mut rng, WARM_UP..PLANNED, hosts),
             _ => faults::plan(&mut rng, WARM_UP..PLANNED, members, hosts),
         };
         if limits.scenario == Scenario::Data && is_targeted(seed) {
             faults::add_missed_failovers(&mut faults, &mut rng, WARM_UP..PLANNED, hosts);
         }
-        let has_leases =
-            !faults.iter().any(|fault| matches!(fault.kind, FaultKind::ClockRate { .. }));
-        let has_shared_pool = has_leases && seed % 5 == 4 && limits.scenario != Scenario::Data;
+        let has_shared_pool =
+            seed % 5 == 4 && matches!(limits.scenario, Scenario::Cluster | Scenario::Federation);
         for fault in faults.iter_mut().filter(|it| has_shared_pool && it.number.is_multiple_of(2)) {
             if let FaultKind::HostPartition { host } | FaultKind::AgentStops { host } = fault.kind {
                 fault.kind = FaultKind::HostFrozen { host };
@@ -98,7 +103,6 @@ impl TestCase {
             clients,
             length,
             faults,
-            has_leases,
             has_shared_pool,
             is_altered,
         };
@@ -164,6 +168,7 @@ impl fmt::Display for TestCase {
         match self.scenario {
             Scenario::Cluster => f.write_str(" SCENARIO=cluster")?,
             Scenario::Federation => f.write_str(" SCENARIO=federation")?,
+            Scenario::Site => f.write_str(" SCENARIO=site")?,
             Scenario::Data => f.write_str(" SCENARIO=data")?,
         }
         if !self.is_altered {

@@ -17,7 +17,7 @@ use novacron_controlplane::cluster::RaftStatus;
 use novacron_controlplane_core::State;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::raft::{RaftMessage, RaftMessageKind};
-use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
+use novacron_protocol::{HostId, LogIndex, MemberId, RequestId, Term};
 
 pub use self::disks::DiskChecks;
 pub use self::fleet::FleetChecks;
@@ -209,11 +209,16 @@ impl Checks {
     }
 
     /// Runs the end-of-run checks on `state`, the cluster state on which all members agree.
+    /// `is_revocable` tells whether the site of a lost host must have revoked its lease by now.
     ///
     /// # Errors
     /// If an operation or failover did not finish, or the client history is not linearizable.
-    pub fn conclude(&self, state: &State) -> Result<(), Violation> {
-        self.fleet.check_ended(state)?;
+    pub fn conclude(
+        &self,
+        state: &State,
+        is_revocable: impl Fn(HostId) -> bool,
+    ) -> Result<(), Violation> {
+        self.fleet.check_ended(state, is_revocable)?;
         self.history.check()
     }
 

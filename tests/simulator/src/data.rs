@@ -34,6 +34,7 @@ use crate::world::queue::EventQueue;
 
 /// The interval at which guests write, messages arrive and background work advances.
 const TICK: Duration = Duration::from_millis(500);
+const LAN_DELAY: Duration = Duration::from_millis(1);
 /// The longest time after the last fault until all VMs must run and be protected again.
 const SETTLING: Duration = Duration::from_secs(1_200);
 
@@ -144,7 +145,7 @@ impl DataWorld {
         let follows = source.machine.migrate(
             self.ledger.now,
             work,
-            is_open.then_some(&mut destination.machine),
+            is_open.then_some((&mut destination.machine, self.ledger.now)),
         );
         if source.machine.hypervisor.has_migrated(vm) && !had_migrated {
             source.files.migrate(vm, &mut destination.files, &mut self.ledger);
@@ -155,8 +156,17 @@ impl DataWorld {
 
     fn turn_agent(&mut self, node: usize) {
         let (now, host) = (self.ledger.now, &mut self.hosts[node]);
-        for (takes, work) in host.turn(now) {
+        let (turn, from, is_cut_off) = (host.turn(now), host.machine.id, host.is_cut_off);
+        for (takes, work) in turn.started {
             self.work.schedule(now + takes, (node, host.machine.incarnation, work));
+        }
+        for (peer, message) in turn.to_peers {
+            let to = self.node_of(peer);
+            if !is_cut_off && !self.hosts[to].is_cut_off {
+                let work =
+                    (to, self.hosts[to].machine.incarnation, AgentWork::Receive(from, message));
+                self.work.schedule(now + LAN_DELAY, work);
+            }
         }
     }
 

@@ -28,4 +28,6 @@ pub mod env;
 pub mod machine;
 pub mod member;
 pub mod runner;
+pub mod site;
+pub mod witness;
 pub mod world;

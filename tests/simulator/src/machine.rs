@@ -11,14 +11,21 @@ mod reporter;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use novacron_agent_core::site::{HeldLease, SiteOptions};
 use novacron_agent_core::{
     HostAction, HostReconciler, JournalState, JournalUpdate, TaskOutcome, VmTask,
 };
+use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::HostCommand;
 use novacron_protocol::host::{HostCapacity, HostInventory};
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::site::register::VoterId;
 use novacron_protocol::storage::trash::TrashListing;
-use novacron_protocol::vm::{TargetState, lease};
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
-use novacron_protocol::{ByteCount, Generation, HostId, MemberId, VcpuCount, VmId};
+use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::wire::site::{FailoverDisks, SiteMessage};
+use novacron_protocol::{ByteCount, Generation, HostId, MemberId, Timestamp, VcpuCount, VmId};
 
 use self::fencer::Fencer;
 pub use self::hypervisor::Hypervisor;
@@ -33,6 +40,8 @@ pub struct Machine {
     inventory: HostInventory,
     journal: JournalState,
     pub hypervisor: Hypervisor,
+    /// The VMs of which this host has a complete replica.
+    pub replicas: BTreeSet<VmId>,
     fencer: Fencer,
     /// VMs whose start ended after the deadline of the lease.
     late_starts: BTreeSet<VmId>,
@@ -66,6 +75,8 @@ pub enum AgentWork {
         task: VmTask,
     },
     Migrate(MigrationWork),
+    /// A message from another host of the site is on its way.
+    Receive(HostId, SiteMessage),
     /// A guest powers off in response to an ACPI shutdown request.
     PowerOff {
         vm: VmId,
@@ -80,6 +91,8 @@ pub struct AgentTurn {
     pub started: Vec<(Duration, AgentWork)>,
     /// Outgoing messages, each with the index of the receiving member.
     pub messages: Vec<(usize, FromAgent)>,
+    /// Messages to other hosts of the site.
+    pub to_peers: Vec<(HostId, SiteMessage)>,
     /// Time of the agent's next timer.
     pub next: Duration,
 }
@@ -104,6 +117,7 @@ impl Machine {
             inventory,
             journal: JournalState::default(),
             hypervisor: Hypervisor::default(),
+            replicas: BTreeSet::new(),
             fencer: Fencer::default(),
             late_starts: BTreeSet::new(),
             rng,
@@ -125,14 +139,15 @@ impl Machine {
         self.agent.is_none() && !self.is_lost
     }
 
-    /// Starts the agent.
-    pub fn start(&mut self, now: Duration) {
+    /// Starts the agent when the host's wall clock reads `at`.
+    pub fn start(&mut self, now: Duration, at: Timestamp) {
         self.incarnation += 1;
-        let mut core = HostReconciler::new(now, self.journal.clone());
+        let options = SiteOptions {
+            inherited: self.fencer.held,
+            ..SiteOptions::new(self.id, self.rng.next_u64(), at)
+        };
+        let mut core = HostReconciler::new(now, self.journal.clone(), options);
         core.await_desired_set(now);
-        if let Some(lease_start) = self.fencer.lease_start() {
-            core.handle_lease(now, lease_start);
-        }
         self.fencer.update(&core);
         self.agent = Some(Agent { core, reporter: Reporter::default(), writing: None });
     }
@@ -151,7 +166,7 @@ impl Machine {
         self.stop();
         self.power_cut_in = self.incarnation;
         self.hypervisor.power_off_all();
-        self.fencer.handle_power_lost();
+        self.fencer.held = HeldLease::default();
     }
 
     /// Cuts the power, and erases the journal and all domains.
@@ -170,10 +185,33 @@ impl Machine {
         Some((&mut self.agent.as_mut()?.core, &self.hypervisor))
     }
 
+    /// Returns the commands with which a restored control plane learns what this host has.
+    pub fn resync_commands(&self) -> Vec<Command> {
+        let Some((set, states)) = self.core().and_then(|core| core.resync_state()) else {
+            return Vec::new();
+        };
+        let (host, generation, vms) =
+            (self.id, set.generation, set.vms.iter().map(|vm| vm.id).collect());
+        vec![
+            HostCommand::ResyncVms { host, held: set.vms.iter().cloned().zip(states).collect() }
+                .into(),
+            HostCommand::resync_replicas(host, &set.replicas).into(),
+            HostCommand::FinishResync { host, generation, vms }.into(),
+        ]
+    }
+
     /// Updates the inventory, which the agent then sends again.
     pub fn set_trash(&mut self, listing: TrashListing) {
         self.inventory.trash = vec![listing];
         self.agent.iter_mut().for_each(|agent| agent.reporter.send_again());
+    }
+
+    /// Whether the host's voters could revoke its lease if it were lost now.
+    pub fn is_revocable(&self) -> bool {
+        let own = self.journal.site.registers.get(&self.id);
+        own.is_some_and(|own| {
+            own.pending().into_iter().chain([&own.record]).all(|it| it.voters.len() > 1)
+        })
     }
 
     /// Cuts the power permanently.
@@ -195,7 +233,13 @@ impl Machine {
 
     /// Returns each VM on this host that needs a lease, with the lease's expiry time.
     pub fn leases(&self) -> impl Iterator<Item = (VmId, Duration)> {
-        self.fencer.leases()
+        // An agent never creates the domain of a VM that has migrated to its host.
+        let is_lost = |vm: VmId| {
+            let is_received =
+                |it: &DesiredVm| it.id == vm && it.migration_role == MigrationRole::Received;
+            self.hypervisor.state(vm).is_none() && self.journal.desired.vms.iter().any(is_received)
+        };
+        self.fencer.leases().filter(move |(vm, _)| !is_lost(*vm))
     }
 
     /// Returns whether the host may stop `vm` without a client request. This is allowed if the
@@ -209,8 +253,9 @@ impl Machine {
         if self.hypervisor.epoch(vm).is_none() {
             return self.fencer.may_halt(now, vm);
         }
-        let desired = self.journal.desired.vms.iter().find(|it| it.id == vm);
-        self.late_starts.contains(&vm) || desired.is_some_and(|it| it.target == TargetState::Absent)
+        let desired = self.core().and_then(|core| core.vm(vm));
+        self.late_starts.contains(&vm)
+            || desired.is_some_and(|(it, _)| it.target == TargetState::Absent)
     }
 
     /// Returns the version of the agent's desired state, or `None` if the agent is stopped.
@@ -230,10 +275,17 @@ impl Machine {
                     .core
                     .handle_desired(now, set.decode().expect("the leader encoded a valid set")),
             ),
-            ToAgent::Lease { sent } => {
-                self.fencer.renew(sent.into());
-                agent.core.handle_lease(now, sent.into());
+            ToAgent::Acknowledged { sent, stored } => {
+                agent.core.handle_acknowledged(now, sent.into(), stored)
             }
+            ToAgent::Vote { installation, register } => {
+                agent.core.handle_site_message(
+                    now,
+                    VoterId::Witness,
+                    SiteMessage::Vote { installation, register },
+                );
+            }
+            ToAgent::Release { host, generation } => agent.core.handle_release(host, generation),
             ToAgent::Members(_)
             | ToAgent::Traces(_)
             | ToAgent::LinkGrant(_)
@@ -256,9 +308,17 @@ impl Machine {
         if agent.core.poll_timeout().is_some_and(|at| at <= now) {
             agent.core.handle_timeout(now);
         }
+        let has_disks = |vm: &&DesiredVm| {
+            vm.failover.as_ref().is_some_and(|it| it.disks != FailoverDisks::Replica)
+                || self.replicas.contains(&vm.id)
+        };
+        let stocked =
+            agent.core.desired().standby.iter().filter(has_disks).map(|vm| vm.id).collect();
+        agent.core.handle_stocked(stocked);
         while let Some(action) = agent.core.poll_action() {
             let (max_ms, work) = match action {
                 HostAction::WriteJournal(change) => {
+                    self.fencer.update(&agent.core);
                     agent.writing = Some(change);
                     (20, AgentWork::Persist)
                 }
@@ -275,7 +335,18 @@ impl Machine {
             let takes = self.rng.duration(Duration::from_millis(1)..Duration::from_millis(max_ms));
             turn.started.push((takes, work));
         }
-        agent.reporter.poll(now, &agent.core, &self.inventory, session, &mut turn.messages);
+        self.fencer.held = agent.core.lease();
+        let leader =
+            agent.reporter.poll(now, &agent.core, &self.inventory, session, &mut turn.messages);
+        while let Some(outgoing) = agent.core.poll_site_message() {
+            match (outgoing, leader) {
+                ((VoterId::Host(peer), message), _) => turn.to_peers.push((peer, message)),
+                ((_, SiteMessage::Propose(it)), Some(leader)) => {
+                    turn.messages.push((leader, FromAgent::Propose(it)))
+                }
+                _ => {}
+            }
+        }
         let timeout = agent.core.poll_timeout().unwrap_or(Duration::MAX);
         turn.next = timeout.min(agent.reporter.next_heartbeat());
         turn
@@ -320,9 +391,12 @@ impl Machine {
             }
             AgentWork::Task { vm, task } => {
                 let outcome = execute(&mut self.hypervisor, vm, &task);
-                let expiry = lease::expiry(self.fencer.lease_start(), None);
-                if task == VmTask::Start && now + lease::FENCE_MARGIN >= expiry {
+                if task == VmTask::Start && now >= self.fencer.held.lease.stop_at() {
                     self.late_starts.insert(vm);
+                }
+                // QEMU takes longer to start a guest than the fencer to find its process.
+                if task == VmTask::Start && self.fencer.overdue(now).any(|it| it == vm) {
+                    self.hypervisor.power_off(vm, self.hypervisor.boot(vm));
                 }
                 if matches!(task, VmTask::Shutdown) && outcome == TaskOutcome::Done {
                     // Some guests ignore the ACPI shutdown request.
@@ -333,6 +407,11 @@ impl Machine {
                 }
                 if let Some(agent) = agent {
                     agent.core.handle_task_done(now, vm, outcome);
+                }
+            }
+            AgentWork::Receive(from, message) => {
+                if let Some(agent) = agent {
+                    agent.core.handle_site_message(now, VoterId::Host(from), message);
                 }
             }
             // The agent that started the migration has stopped, which aborts the transfer.

@@ -4,7 +4,7 @@
 mod clients;
 mod faults;
 pub mod federation;
-mod machines;
+pub(crate) mod machines;
 mod members;
 pub mod queue;
 mod storage;
@@ -12,6 +12,7 @@ mod storage;
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::SnapshotDelivery;
+use novacron_protocol::site::FailoverTimers;
 use novacron_protocol::version::SUPPORTED;
 use novacron_protocol::wire::raft::RaftMessage;
 
@@ -42,6 +43,8 @@ pub struct World {
     network: Network,
     members: Vec<Member>,
     machines: Vec<Machine>,
+    /// When an agent last started.
+    agent_started_at: Duration,
     sessions: Sessions,
     shared_disks: storage::SharedDisks,
     clients: Vec<Client>,
@@ -190,6 +193,7 @@ impl World {
             network,
             members,
             machines,
+            agent_started_at: Duration::ZERO,
             sessions: Sessions::default(),
             shared_disks: storage::SharedDisks::default(),
             clients,
@@ -308,7 +312,14 @@ impl World {
         if states[0].version() != SUPPORTED.newest {
             return broken("the cluster version was never raised".to_owned());
         }
-        self.checks.conclude(&states[0])?;
+        // A site waits for a host that had no voters, or that may still be booting.
+        let grace =
+            Duration::from(FailoverTimers::default().startup_grace) + Duration::from_secs(20);
+        let is_revocable = |host| {
+            self.machines.iter().any(|it| it.id == host && it.is_revocable())
+                && self.now > self.agent_started_at + grace
+        };
+        self.checks.conclude(&states[0], is_revocable)?;
         self.check_fenced_guests_are_gone()?;
         Ok(RunSummary {
             events: self.events,

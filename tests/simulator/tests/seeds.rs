@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use novacron_simulator::case::{CaseLimits, Scenario, TestCase};
 use novacron_simulator::env::disk::SurvivingWrites;
+use novacron_simulator::env::faults::site::SiteFault;
 use novacron_simulator::env::faults::{Fault, FaultKind, FaultTarget};
 use novacron_simulator::env::trace::TraceLog;
 use novacron_simulator::runner::batch::run_seeds;
-use novacron_simulator::runner::run::run;
+use novacron_simulator::runner::run::{Failure, run};
 
 /// Simulated duration of each run.
 const LENGTH: Duration = Duration::from_secs(120);
@@ -27,6 +28,78 @@ fn fixed_seeds_keep_all_invariants() {
     });
     assert!(failed.is_empty(), "{}", failed.join("\n"));
     assert!(migrations > 0 && instances > 0, "{migrations} migrations, {instances} instances");
+}
+
+#[test]
+fn an_ha_vm_never_runs_twice_and_runs_again_after_faults() {
+    check_sites(12);
+}
+
+fn check_sites(seeds: u64) {
+    let (limits, mut failovers) =
+        (CaseLimits { scenario: Scenario::Site, ..limits(Duration::from_secs(240)) }, 0);
+    run_seeds(0, seeds, &limits, |(case, result)| {
+        failovers +=
+            result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation)).failovers;
+    });
+    assert!(failovers > 0);
+}
+
+/// Runs a site through `faults`, each with its start and end in seconds. Returns the number of
+/// failovers.
+fn run_site(seed: u64, hosts: usize, faults: &[(u64, u64, FaultKind)]) -> u64 {
+    let fault = |(number, &(at, until, kind))| Fault {
+        number,
+        at: Duration::from_secs(at),
+        until: Duration::from_secs(until),
+        kind,
+    };
+    let limits = CaseLimits { scenario: Scenario::Site, ..limits(Duration::from_secs(140)) };
+    let case = TestCase {
+        hosts,
+        faults: faults.iter().enumerate().map(fault).collect(),
+        ..TestCase::new(seed, &limits)
+    };
+    let failure =
+        |it: Failure| panic!("seed {seed}: {}\n{}", it.violation, it.trace_log.join("\n"));
+    run(&case, TraceLog::enabled()).unwrap_or_else(failure).failovers
+}
+
+const NO_UPLINK: FaultKind = FaultKind::Site(SiteFault::UplinkCut { host: None });
+
+#[test]
+fn failover_completes_within_ten_seconds_of_lease_expiry() {
+    check_failovers(4);
+}
+
+/// The scenario itself checks the time.
+fn check_failovers(seeds: u64) {
+    let lost = (60, 100, FaultKind::HostPowerCut { host: 0 });
+    for seed in 0..seeds {
+        assert!(
+            run_site(seed, 2, &[lost, (60, 60, FaultKind::Site(SiteFault::LeaderChanges))]) > 0
+        );
+        assert!(run_site(seed, 2, &[lost]) > 0);
+        assert!(run_site(seed, 3, &[(45, 100, NO_UPLINK), lost]) > 0);
+    }
+}
+
+#[test]
+fn two_hosts_without_an_uplink_fail_over_only_by_hand() {
+    let faults = [(45, 100, NO_UPLINK), (60, 90, FaultKind::HostPowerCut { host: 0 })];
+    let by_hand = (70, 70, FaultKind::Site(SiteFault::TakenOverByHand { host: 1, peer: 0 }));
+    assert_eq!(run_site(0, 2, &faults), 0);
+    assert!(run_site(0, 2, &[faults[0], faults[1], by_hand]) > 0);
+}
+
+#[test]
+fn restarting_an_agent_moves_no_vm() {
+    for hosts in [2, 3] {
+        assert_eq!(
+            run_site(0, hosts, &[(45, 100, FaultKind::Site(SiteFault::AgentRestarts { host: 0 }))]),
+            0
+        );
+    }
 }
 
 #[test]
@@ -108,7 +181,6 @@ fn shared_pool_fences_a_frozen_host_and_outlasts_the_members() {
         let case = TestCase {
             members: 3,
             hosts: 4,
-            has_leases: true,
             has_shared_pool: true,
             faults: faults.clone(),
             ..TestCase::new(seed, &limits(Duration::from_secs(165)))
@@ -161,6 +233,16 @@ fn check_leader_stability(seeds: u64, length: Duration) {
 }
 
 mod long {
+    #[test]
+    fn an_ha_vm_never_runs_twice_and_runs_again_after_faults() {
+        super::check_sites(150);
+    }
+
+    #[test]
+    fn failover_completes_within_ten_seconds_of_lease_expiry() {
+        super::check_failovers(40);
+    }
+
     #[test]
     fn packet_loss_and_disk_stalls_cause_no_election() {
         super::check_leader_stability(4, std::time::Duration::from_secs(640));

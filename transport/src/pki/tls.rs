@@ -6,9 +6,9 @@
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
-use novacron_protocol::ClusterId;
 use novacron_protocol::version::{ALPN_FOREIGN, ALPN_JOIN, ALPN_SESSION};
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{ClusterId, HostId};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
@@ -31,6 +31,8 @@ use crate::pki::identity::{Identity, IdentityStore};
 pub(crate) enum ExpectedServer {
     /// The server must be this specific host or member of the client's cluster.
     Peer(Arc<Identity>, Peer),
+    /// Like `Peer`, for a host that may be in the client's site.
+    Host(Arc<IdentityStore>, HostId),
     /// The server may be any control-plane member of the client's cluster.
     AnyMember(Arc<Identity>),
     /// The server may be any control-plane member, if its certificate was issued by the CA with
@@ -48,7 +50,7 @@ impl ExpectedServer {
                 Some((own.cluster(), fingerprint(own.ca())))
             }
             Self::Pinned { cluster, fingerprint } => Some((*cluster, *fingerprint)),
-            Self::Foreign { .. } => None,
+            Self::Host(..) | Self::Foreign { .. } => None,
         }
     }
 
@@ -61,6 +63,7 @@ impl ExpectedServer {
             Self::Peer(identity, _) | Self::AnyMember(identity) => {
                 identity.verify_peer(leaf, others, TlsRole::Server)?
             }
+            Self::Host(store, _) => store.verify_peer(leaf, others, TlsRole::Server)?,
             Self::Pinned { cluster, fingerprint: pin } => {
                 let pinned = others.iter().find(|other| fingerprint(other) == *pin);
                 let ca = pinned.ok_or(CertificateError::NotSigned)?;
@@ -76,6 +79,7 @@ impl ExpectedServer {
         };
         let wanted = match self {
             Self::Peer(_, peer) => Some(*peer),
+            Self::Host(_, host) => Some(Peer::Host(*host)),
             Self::Foreign { peer, .. } => *peer,
             Self::AnyMember(_) | Self::Pinned { .. } => None,
         };
@@ -179,7 +183,7 @@ impl ClientCertVerifier for ClientVerifier {
             Ok(named) if named.cluster != own.cluster() => {
                 self.identity.verify_foreign(leaf, others, TlsRole::Client)
             }
-            _ => own.verify_peer(leaf, &[], TlsRole::Client),
+            _ => self.identity.verify_peer(leaf, &[], TlsRole::Client),
         };
         verified.map(|_| ClientCertVerified::assertion()).map_err(|problem| alert(&problem))
     }

@@ -46,7 +46,18 @@ pub(crate) fn verify(
     cross_certificates: &[CertificateDer<'_>],
     role: TlsRole,
 ) -> Result<PeerCertificate, CertificateError> {
-    let now = clock::now();
+    verify_at(trust, cluster, leaf, cross_certificates, role, clock::now())
+}
+
+/// Like [`verify`], as of the time `now`.
+pub(crate) fn verify_at(
+    trust: &TrustBundle,
+    cluster: ClusterId,
+    leaf: &CertificateDer<'_>,
+    cross_certificates: &[CertificateDer<'_>],
+    role: TlsRole,
+    now: novacron_protocol::Timestamp,
+) -> Result<PeerCertificate, CertificateError> {
     match issuer_of(trust, &PeerCertificate::from_der(leaf)?) {
         Some((issuer, _)) if trust.is_retired(issuer) => Err(CertificateError::Retired),
         Some((_, root)) => certificate::verify(leaf, &[], root, cluster, role, now),

@@ -44,7 +44,10 @@ impl CertificateMonitor {
             if self.credentials.is_revoked(&revoked_rx.borrow_and_update()) && !is_foreign {
                 return self.connection.close(CloseReason::Revoked);
             }
-            let left = theirs.validity().remaining(clock::now());
+            let left = match self.identity.is_site_peer(&theirs) {
+                true => clock::RECHECK_AFTER,
+                false => theirs.validity().remaining(clock::now()),
+            };
             if left.is_zero() {
                 return self.connection.close(CloseReason::Expired);
             }

@@ -31,6 +31,13 @@ struct PendingStart {
 
 impl StartSequence {
     pub(super) fn new(desired: &DesiredSet) -> Self {
+        let mut sequence = Self(BTreeMap::new());
+        sequence.extend(&desired.vms);
+        sequence
+    }
+
+    /// Adds the VMs that have a `start_order`.
+    pub(super) fn extend<'a>(&mut self, vms: impl IntoIterator<Item = &'a DesiredVm>) {
         let pending = |vm: &DesiredVm| {
             let (order, revision) = (vm.spec.start_order?, vm.revision);
             Some((
@@ -44,7 +51,7 @@ impl StartSequence {
                 },
             ))
         };
-        Self(desired.vms.iter().filter_map(pending).collect())
+        self.0.extend(vms.into_iter().filter_map(pending));
     }
 
     /// Updates the sequence from the VMs' current states. Returns the `start_order` whose turn it

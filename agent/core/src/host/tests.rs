@@ -20,6 +20,17 @@ fn set(generation: u64, vms: Vec<DesiredVm>) -> DesiredSet {
     DesiredSet { generation: Generation(generation), vms, ..DesiredSet::default() }
 }
 
+fn reconciler(now: Duration, journal: JournalState) -> HostReconciler {
+    let (site, options) = crate::site::testing::with_voters();
+    HostReconciler::new(now, JournalState { site, ..journal }, options)
+}
+
+/// Answers the heartbeat and the request for a lease that `host` has `sent` at that time.
+fn grant(host: &mut HostReconciler, now: Duration, sent: Duration) {
+    host.site.grant(sent);
+    host.handle_acknowledged(now, sent, Default::default());
+}
+
 fn actions(host: &mut HostReconciler) -> Vec<HostAction> {
     std::iter::from_fn(|| host.poll_action()).collect()
 }
@@ -35,7 +46,7 @@ fn tasks(host: &mut HostReconciler) -> Vec<(VmId, &'static str)> {
 
 #[test]
 fn desired_set_takes_effect_only_after_it_is_journaled() {
-    let mut host = HostReconciler::new(Duration::ZERO, JournalState::default());
+    let mut host = reconciler(Duration::ZERO, JournalState::default());
     assert_eq!(actions(&mut host), [HostAction::Observe]);
     host.handle_observed(MS, &[]);
     host.handle_desired(MS, set(3, vec![desired_vm(1)])).unwrap();
@@ -51,7 +62,7 @@ fn desired_set_takes_effect_only_after_it_is_journaled() {
 #[test]
 fn no_report_before_the_first_hypervisor_poll() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
-    let mut host = HostReconciler::new(Duration::ZERO, journal);
+    let mut host = reconciler(Duration::ZERO, journal);
     assert_eq!(host.report(), None);
     assert_eq!(actions(&mut host), [HostAction::Observe]);
     host.handle_observe_failed(MS);
@@ -67,7 +78,7 @@ fn no_report_before_the_first_hypervisor_poll() {
 fn startup_waits_for_a_desired_set_or_a_timeout() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
     let begin = || {
-        let mut host = HostReconciler::new(Duration::ZERO, journal.clone());
+        let mut host = reconciler(Duration::ZERO, journal.clone());
         host.await_desired_set(Duration::ZERO);
         actions(&mut host);
         host.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::Off)]);
@@ -97,7 +108,7 @@ fn startup_waits_for_a_desired_set_or_a_timeout() {
 #[test]
 fn slow_start_is_not_reported_as_a_pause() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
-    let mut host = HostReconciler::new(Duration::ZERO, journal);
+    let mut host = reconciler(Duration::ZERO, journal);
     actions(&mut host);
     host.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::Starting)]);
     assert_eq!(tasks(&mut host), []);
@@ -111,7 +122,7 @@ fn vms_start_in_order_after_a_host_boot() {
         vms[0].spec.start_order = Some(20);
         (vms[1].spec.start_order, vms[1].spec.start_delay_s) = (Some(10), 5);
         let journal = JournalState { desired: set(1, vms), ..JournalState::default() };
-        let mut host = HostReconciler::new(Duration::ZERO, journal);
+        let mut host = reconciler(Duration::ZERO, journal);
         actions(&mut host);
         host.handle_observed(
             MS,
@@ -147,7 +158,7 @@ fn vms_start_in_order_after_a_host_boot() {
 #[test]
 fn local_override_lasts_until_the_next_revision() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
-    let mut host = HostReconciler::new(Duration::ZERO, journal.clone());
+    let mut host = reconciler(Duration::ZERO, journal.clone());
     actions(&mut host);
     host.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::On)]);
     host.handle_override(MS, vm_id(1), TargetState::Stopped, StopMode::Force).unwrap();
@@ -161,7 +172,7 @@ fn local_override_lasts_until_the_next_revision() {
     assert!(matches!(actions(&mut host)[..], [HostAction::Perform { task: VmTask::Destroy, .. }]));
     assert_eq!(host.report().unwrap().overrides, [(vm_id(1), disk.overrides[&vm_id(1)])]);
 
-    let mut again = HostReconciler::new(MS, disk.clone());
+    let mut again = reconciler(MS, disk.clone());
     actions(&mut again);
     again.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::Off)]);
     assert_eq!(actions(&mut again), [], "the VM stays off after an agent restart");
@@ -185,13 +196,13 @@ fn a_vm_that_needs_a_lease_runs_only_under_one() {
     vm.spec.ha = HaPolicy::Restart;
     let journal =
         JournalState { desired: set(1, vec![vm, desired_vm(2)]), ..JournalState::default() };
-    let mut host = HostReconciler::new(MS * 100_000, journal);
+    let mut host = reconciler(MS * 100_000, journal);
     actions(&mut host);
     let both = |state| [1, 2].map(|id| DomainInfo::new(vm_id(id), state));
     host.handle_observed(MS * 100_000, &both(DomainState::Off));
     assert_eq!(tasks(&mut host), [(vm_id(2), "prepare")], "only the VM that needs no lease starts");
 
-    host.handle_lease(MS * 101_000, MS * 100_500);
+    grant(&mut host, MS * 101_000, MS * 100_500);
     for step in ["prepare", "define", "start"] {
         assert_eq!(tasks(&mut host), [(vm_id(1), step)]);
         host.handle_task_done(MS * 101_000, vm_id(1), TaskOutcome::Done);
@@ -215,11 +226,9 @@ fn each_vm_follows_its_disconnect_policy() {
         vm.spec.on_disconnect = policy;
         vm
     });
-    let mut host = HostReconciler::new(
-        MS,
-        JournalState { desired: set(1, vms.into()), ..JournalState::default() },
-    );
-    host.handle_lease(MS * 1_000, MS * 1_000);
+    let mut host =
+        reconciler(MS, JournalState { desired: set(1, vms.into()), ..JournalState::default() });
+    grant(&mut host, MS * 1_000, MS * 1_000);
     let mut done = Vec::new();
     for second in 1..3_600 {
         let now = MS * 1_000 * second;
@@ -233,7 +242,7 @@ fn each_vm_follows_its_disconnect_policy() {
 #[test]
 fn poll_started_before_a_task_finished_is_ignored() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
-    let mut host = HostReconciler::new(Duration::ZERO, journal);
+    let mut host = reconciler(Duration::ZERO, journal);
     actions(&mut host);
     host.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::Off)]);
     for _ in ["prepare", "define"] {
@@ -264,7 +273,7 @@ fn restart_interrupted_by_agent_crashes_happens_exactly_once() {
     // Simulate repeated agent crashes during the VM's restart: each iteration builds a new
     // reconciler from the journal.
     for _ in 0..20 {
-        let mut host = HostReconciler::new(Duration::ZERO, journal.clone());
+        let mut host = reconciler(Duration::ZERO, journal.clone());
         assert_eq!(host.poll_action(), Some(HostAction::Observe));
         host.handle_observed(MS, &[DomainInfo::new(vm_id(1), domain)]);
         for _ in ["prepare", "define"] {
@@ -297,7 +306,7 @@ fn restart_interrupted_by_agent_crashes_happens_exactly_once() {
 #[test]
 fn a_vm_that_left_the_set_is_forgotten_untouched() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
-    let mut host = HostReconciler::new(Duration::ZERO, journal);
+    let mut host = reconciler(Duration::ZERO, journal);
     actions(&mut host);
     host.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::On)]);
     host.handle_desired(MS, set(2, Vec::new())).unwrap();
@@ -309,7 +318,7 @@ fn a_vm_that_left_the_set_is_forgotten_untouched() {
 
 #[test]
 fn images_of_a_set_that_is_not_yet_acted_on_count_as_in_use() {
-    let mut host = HostReconciler::new(Duration::ZERO, JournalState::default());
+    let mut host = reconciler(Duration::ZERO, JournalState::default());
     host.handle_desired(MS, set(1, vec![desired_vm(1), desired_vm(2)])).unwrap();
     assert_eq!(host.files_in_use(), [desired_vm(1).boot.unwrap().files[0].digest]);
 }
@@ -376,7 +385,7 @@ struct HostModel {
 impl HostModel {
     fn new() -> Self {
         Self {
-            host: HostReconciler::new(Duration::ZERO, JournalState::default()),
+            host: reconciler(Duration::ZERO, JournalState::default()),
             now: Duration::ZERO,
             disk: JournalState::default(),
             domains: BTreeMap::new(),
@@ -426,7 +435,7 @@ impl HostModel {
             TestEvent::Task(at, how) => self.end_task(at, how),
             TestEvent::FaultFree(rounds) => self.run_fault_free(rounds),
             TestEvent::Restart => {
-                self.host = HostReconciler::new(self.now, self.disk.clone());
+                self.host = reconciler(self.now, self.disk.clone());
                 self.accepted = self.disk.desired.clone();
                 self.writing = None;
                 self.polling = false;

@@ -7,7 +7,7 @@ use novacron_protocol::wire::desired::ObservedVm;
 
 use super::retry::RetryKind;
 use super::transition::{VmGoal, VmPhase};
-use super::{DISCONNECTED, HOST_SHUTDOWN, VmReconciler};
+use super::{HOST_SHUTDOWN, NO_LEASE, VmReconciler};
 
 /// Reason reported for a guest that the hypervisor has paused.
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
@@ -33,8 +33,8 @@ impl VmReconciler {
                 (self.reported_state, ObservedVm::FORCED_OFF)
             }
             _ if self.stops_with_host() => (self.reported_state, HOST_SHUTDOWN),
-            _ if self.is_held_off() => (self.reported_state, DISCONNECTED),
-            _ if self.awaits_lease() => (self.reported_state, DISCONNECTED),
+            _ if self.is_held_off() => (self.reported_state, self.hold_reason()),
+            _ if self.awaits_lease() => (self.reported_state, NO_LEASE),
             _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
             _ => (self.reported_state, self.drift_message.as_str()),
         };

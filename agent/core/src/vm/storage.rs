@@ -5,6 +5,7 @@
 //!   look up disks wait for the new spec.
 //! - A VM whose storage fences keeps running without a lease. It may have failed over, though, so
 //!   nothing else opens its disks.
+//! - A VM neither leaves the host nor gets other disks while its standby host could claim it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,10 @@ pub(super) struct StorageState {
     outcome: Option<DiskMoveOutcome>,
     /// Whether the lease has expired for a VM whose storage fences.
     lacks_lease: bool,
+    /// Whether the standby host may have taken the VM over by hand while this host was off.
+    awaits_standby: bool,
+    /// Whether the standby host may still claim the VM, although its desired state forbids that.
+    awaits_retraction: bool,
     /// The origin with which the disks were last prepared.
     pub(super) prepared_from: DiskOrigin,
     /// The VM's number of rollbacks at that time.
@@ -38,7 +43,7 @@ impl StorageState {
 }
 
 impl VmReconciler {
-    /// Applies the VM's deadline for running without the control plane. `expired` says how to stop
+    /// Applies the VM's deadline for running without a lease or the control plane. `expired` says how to stop
     /// the VM if the deadline has passed. Returns whether anything changed.
     pub(crate) fn handle_deadline(
         &mut self,
@@ -56,20 +61,35 @@ impl VmReconciler {
         self.handle_hold(hold) || lacks_lease != lacked_lease
     }
 
-    /// Whether the VM must not start, because the control plane has been unreachable for too long.
+    /// Sets what the VM must wait for from its site. Returns whether that changed.
+    pub(crate) fn handle_site(&mut self, awaits_standby: bool, awaits_retraction: bool) -> bool {
+        self.storage.awaits_retraction = awaits_retraction;
+        std::mem::replace(&mut self.storage.awaits_standby, awaits_standby) != awaits_standby
+    }
+
+    /// Whether the VM must not start, because another host may be running it.
     pub(crate) fn is_past_deadline(&self) -> bool {
-        self.is_held() || self.storage.lacks_lease
+        self.is_held() || self.may_not_start()
+    }
+
+    /// How the VM is held off, if it is. Only the lack of a lease gives [`StopMode::Force`].
+    pub(crate) fn start_obstacle(&self) -> Option<StopMode> {
+        self.hold.or((self.may_not_start() && !self.state.is_up()).then_some(StopMode::Force))
+    }
+
+    fn may_not_start(&self) -> bool {
+        self.storage.lacks_lease || self.storage.awaits_standby
     }
 
     /// Whether the VM is off only because a start needs the lease.
     pub(super) fn awaits_lease(&self) -> bool {
         let should_run = self.desired.target == TargetState::Running;
-        self.storage.lacks_lease && self.state.is_halted() && should_run
+        self.may_not_start() && self.state.is_halted() && should_run
     }
 
     /// Whether the disks are certainly where the spec says, and used by no other host.
     pub(super) fn owns_disks(&self) -> bool {
-        !self.storage.lacks_lease && self.desired.disk_move.is_none()
+        !self.may_not_start() && self.desired.disk_move.is_none()
     }
 
     pub(super) fn storage_forbids(&self, step: VmStep) -> bool {
@@ -78,9 +98,10 @@ impl VmReconciler {
         let awaits_spec = self.move_outcome().is_some_and(has_switched);
         match step {
             VmStep::Prepare | VmStep::Define | VmStep::Start => {
-                awaits_spec || self.storage.lacks_lease
+                awaits_spec || self.may_not_start() || self.storage.awaits_retraction
             }
-            VmStep::Remove => awaits_spec,
+            VmStep::Remove => awaits_spec || self.storage.awaits_retraction,
+            VmStep::Migrate => self.storage.awaits_retraction,
             _ => false,
         }
     }
@@ -115,7 +136,7 @@ impl VmReconciler {
     }
 
     pub(super) fn begin_move(&mut self) -> Option<VmTask> {
-        (self.state != VmPhase::Unknown).then(|| {
+        (self.state != VmPhase::Unknown && !self.storage.awaits_retraction).then(|| {
             self.enter(VmPhase::InAction);
             self.storage.moving.clone_from(&self.desired.disk_move);
             VmTask::MoveDisk(Arc::clone(&self.desired))

@@ -51,5 +51,6 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         ports: Vec::new(),
         cluster_move: None,
         claim: None,
+        failover: None,
     }
 }

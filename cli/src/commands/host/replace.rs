@@ -32,6 +32,7 @@ pub(super) fn run(invocation: &Invocation, args: &ReplaceArgs) -> CliResult {
         return invocation.output.print(&host.value, outlook);
     }
     let request = CreateToken {
+        site: None,
         role: JoinRole::Host,
         ttl_ms: args.ttl,
         uses: 1,

@@ -6,9 +6,9 @@ use novacron_api::token::{
     CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
 };
 use novacron_client::JsonResponse;
-use novacron_protocol::Millis;
 use novacron_protocol::types::unit::DurationError;
 use novacron_protocol::wire::join_token::JoinRole;
+use novacron_protocol::{Millis, Name};
 
 use crate::commands::resource;
 use crate::error::CliResult;
@@ -39,6 +39,9 @@ pub(crate) enum TokenCommand {
         /// Let an existing host (name or ID) rejoin with a new certificate
         #[arg(long, value_name = "HOST", conflicts_with = "uses")]
         host: Option<String>,
+        /// Put the hosts that join into this site
+        #[arg(long)]
+        site: Option<Name>,
     },
     /// List join tokens without their secrets
     List,
@@ -70,14 +73,14 @@ pub(crate) fn ttl(text: &str) -> Result<Millis, String> {
 pub(crate) fn run(invocation: &Invocation, command: TokenCommand) -> CliResult {
     let client = invocation.client()?;
     match command {
-        TokenCommand::Create { role, ttl, uses, host } => {
+        TokenCommand::Create { role, ttl, uses, host, site } => {
             let role = match role {
                 JoinRoleArg::Host => JoinRole::Host,
                 JoinRoleArg::Member => JoinRole::Member,
             };
             let host = host.map(|host| resolve::find::<HostView>(client, &host)).transpose()?;
             let host = host.map(|host| host.view.meta.id);
-            let request = CreateToken { role, ttl_ms: ttl, uses, host, replaces: None };
+            let request = CreateToken { role, ttl_ms: ttl, uses, host, replaces: None, site };
             let created: JsonResponse<TokenCreated> = client.post("/tokens", &request)?;
             invocation.output.print(&created.value, format!("{}\n", created.view.text))
         }
@@ -100,6 +103,7 @@ fn list(invocation: &Invocation, tokens: &[TokenView]) -> String {
             (JoinRole::Host, None) => "host",
             (JoinRole::Member, _) => "member",
         };
+        let role = token.site.as_ref().map_or(role.to_owned(), |site| format!("{role} in {site}"));
         let state = match (token.valid, token.uses_left) {
             (true, _) => Cell::toned("valid", Tone::Good),
             (false, 0) => Cell::dim("used up"),

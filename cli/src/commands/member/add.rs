@@ -41,6 +41,7 @@ pub(super) fn run(invocation: &Invocation, options: &AddMemberArgs) -> CliResult
     let old = options.replace.as_ref().map(|old| resolve::find::<MemberView>(client, old));
     let old = old.transpose()?.map(|old| old.view);
     let request = CreateToken {
+        site: None,
         role: JoinRole::Member,
         ttl_ms: options.ttl,
         uses: 1,

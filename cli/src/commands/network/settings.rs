@@ -9,6 +9,7 @@ use novacron_protocol::network::{
 };
 use novacron_protocol::{Labels, LocalName, Name};
 
+use crate::commands::resource::with_site;
 use crate::error::{CliError, CliResult};
 
 #[derive(Debug, clap::Args)]
@@ -52,6 +53,9 @@ pub(crate) struct NetworkSettings {
     /// Use only hosts with this label (repeatable)
     #[arg(long, value_name = "KEY=VALUE")]
     host_label: Vec<String>,
+    /// Use only the hosts of this site; other sites may then use the same subnets
+    #[arg(long)]
+    site: Option<Name>,
     /// Allow only this project (repeatable)
     #[arg(long, value_name = "PROJECT")]
     allow_project: Vec<Name>,
@@ -114,8 +118,9 @@ impl NetworkSettings {
         if !self.allow_project.is_empty() {
             spec.projects = self.allow_project;
         }
-        if !self.host_label.is_empty() {
-            spec.host_selector = Labels::from_pairs(self.host_label.iter().map(String::as_str))
+        let host_labels = with_site(&self.host_label, self.site.as_ref());
+        if !host_labels.is_empty() {
+            spec.host_selector = Labels::from_pairs(host_labels.iter().map(String::as_str))
                 .map_err(|error| CliError::new(format!("invalid --host-label: {error}")))?;
         }
         Ok(())

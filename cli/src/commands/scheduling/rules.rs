@@ -58,6 +58,9 @@ pub(crate) struct PlacementArgs {
     /// Keep the rebalancer from migrating the VM
     #[arg(long)]
     no_rebalance: bool,
+    /// Let drains, replicas and failover choose hosts outside the VM's site
+    #[arg(long)]
+    across_sites: bool,
     /// Allow the VM on cloud hosts: `overflow` if no own host can take it, `explicit` only there
     /// [default: never]
     #[arg(long, value_name = "POLICY", value_parser = parse_cloud)]
@@ -77,6 +80,7 @@ impl PlacementArgs {
             ("preempt", self.preempt, json!(true)),
             ("preemptible", self.preemptible, json!(true)),
             ("rebalance", self.no_rebalance, json!(false)),
+            ("across_sites", self.across_sites, json!(true)),
             ("cloud", self.cloud.is_some(), json!(self.cloud)),
         ];
         for (field, _, value) in fields.into_iter().filter(|(_, is_given, _)| *is_given) {

@@ -12,6 +12,7 @@ use novacron_protocol::storage::pool::{
 };
 use novacron_protocol::{Labels, LocalName, Name};
 
+use crate::commands::resource::with_site;
 use crate::commands::resource::{self, parse_label};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -72,7 +73,7 @@ pub(crate) struct EditArgs {
     #[command(flatten)]
     settings: SettingsArgs,
     /// Put the pool on all hosts
-    #[arg(long, conflicts_with = "host_labels")]
+    #[arg(long, conflicts_with_all = ["host_labels", "site"])]
     all_hosts: bool,
     /// Allow all projects
     #[arg(long, conflicts_with = "projects")]
@@ -93,6 +94,9 @@ struct SettingsArgs {
     /// Put the pool only on hosts with this label (repeatable)
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
+    /// Put the pool only on the hosts of this site
+    #[arg(long)]
+    site: Option<Name>,
     /// Allow only this project to use the pool (repeatable)
     #[arg(long = "allow-project", value_name = "PROJECT")]
     projects: Vec<Name>,
@@ -123,8 +127,9 @@ impl SettingsArgs {
             })?;
             spec.key = Some(PoolSecret(text.trim().to_owned()));
         }
-        if !self.host_labels.is_empty() {
-            spec.host_labels = Labels::from_pairs(self.host_labels.iter().map(String::as_str))
+        let host_labels = with_site(&self.host_labels, self.site.as_ref());
+        if !host_labels.is_empty() {
+            spec.host_labels = Labels::from_pairs(host_labels.iter().map(String::as_str))
                 .map_err(|error| CliError::new(format!("--host-label: {error}")))?;
         }
         if !self.projects.is_empty() {

@@ -17,6 +17,7 @@ use super::{batch, cloud_init, post, read_text, start_choice};
 use crate::commands::federation::placement::GlobalPlacementArgs;
 use crate::commands::image::{self, SourceFile, SourceRole, StoredImage, WorkDir};
 use crate::commands::resource::parse_label;
+use crate::commands::resource::with_site;
 use crate::commands::scheduling::rules::PlacementArgs;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -70,6 +71,9 @@ pub(crate) struct CreateVmArgs {
     /// Place the VM only on a host with this label (repeatable)
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
+    /// Keep the VM in this site
+    #[arg(long)]
+    site: Option<Name>,
     #[command(flatten)]
     placement: PlacementArgs,
     /// Authorize the SSH public keys in this file (repeatable)
@@ -225,10 +229,9 @@ impl CreateVmArgs {
         set("memory", self.memory.map(|memory| memory.0.into()));
         set("memory_max", self.memory_max.map(|memory| memory.0.into()));
         set("disk", self.disk.map(|disk| disk.0.into()));
-        let pairs = [
-            ("labels", "--label", &self.labels),
-            ("host_labels", "--host-label", &self.host_labels),
-        ];
+        let host_labels = with_site(&self.host_labels, self.site.as_ref());
+        let pairs =
+            [("labels", "--label", &self.labels), ("host_labels", "--host-label", &host_labels)];
         for (field, option, pairs) in pairs {
             if !pairs.is_empty() {
                 let labels = Labels::from_pairs(pairs.iter().map(String::as_str))

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use novacron_protocol::vm::VmState;
-use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalVm};
+use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalSite, LocalVm};
 use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
@@ -32,12 +32,29 @@ pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalReque
             LocalResponse::Vms(vms) => {
                 vms.iter().try_for_each(|vm| wait_until_off(socket, vm))?;
             }
-            LocalResponse::Console(_) => {}
+            _ => {}
         }
     }
     match send(socket, last)? {
         (_, LocalResponse::Rejected(reason)) => Err(CliError::new(reason)),
         (_, LocalResponse::Console(text)) => invocation.output.text(&sanitize::lines(&text)),
+        (value, LocalResponse::Site(found)) => {
+            invocation.output.print(&value["site"], site(invocation, &found))
+        }
+        (value, LocalResponse::TakenOver(vms)) => {
+            let names = Vec::from_iter(vms.iter().map(|name| name.as_str()));
+            let text = match names.is_empty() {
+                true => {
+                    "this host no longer waits for that one, and could take over none of its VMs\n"
+                        .to_owned()
+                }
+                false => format!(
+                    "this host is starting {}; follow that with `novacron --local vm list`\n",
+                    names.join(", ")
+                ),
+            };
+            invocation.output.print(&value["taken-over"], text)
+        }
         (value, LocalResponse::Vms(vms)) => {
             let value = value.get("vms").cloned().unwrap_or_default();
             invocation.output.show(&value, || {
@@ -98,6 +115,29 @@ fn accepted(request: &LocalRequest, vm: &LocalVm) -> String {
             vm.target
         ),
     }
+}
+
+fn site(invocation: &Invocation, site: &LocalSite) -> String {
+    let mut table = Table::new(&["HOST", "STATE", "VMS THAT WOULD FAIL OVER TO THIS HOST"]);
+    for peer in &site.peers {
+        let state = match peer.is_answering {
+            true => Cell::toned("answering", Tone::Good),
+            false => Cell::toned("silent", Tone::Warn),
+        };
+        let vms = Vec::from_iter(peer.standby_vms.iter().map(|name| name.as_str())).join(", ");
+        table.row(vec![
+            Cell::new(&peer.name),
+            state,
+            Cell::or_dash(Some(vms).filter(|it| !it.is_empty())),
+        ]);
+    }
+    let lease = if site.has_lease {
+        "may run its HA VMs"
+    } else {
+        "has no lease, and keeps its HA VMs off"
+    };
+    let peers = invocation.output.table_or(&table, "it knows no other host");
+    format!("this host of site {} {lease}\n{peers}", sanitize::lines(&site.name).trim_end())
 }
 
 fn list(invocation: &Invocation, vms: &[LocalVm]) -> String {

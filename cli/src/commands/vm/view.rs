@@ -216,6 +216,12 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
     if let Some(replica) = &vm.replica {
         fields.push("replica", Cell::new(replica_summary(invocation, replica)));
     }
+    if let Some(standby) = &vm.standby {
+        fields.push("standby host", Cell::new(standby));
+    }
+    if let Some(cause) = &vm.unprotected {
+        fields.push("unprotected", Cell::toned(cause, Tone::Warn));
+    }
     if let Some(operation) = &vm.operation {
         fields.push("operation", Cell::new(format!("{} {}", operation.kind, operation.id)));
     }

@@ -9,6 +9,7 @@ mod resync;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::limits::TAINTS_MAX;
 use novacron_protocol::scheduling::rules::Taint;
+use novacron_protocol::site::SITE_LABEL;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Generation, HostId, Name};
 
@@ -27,10 +28,19 @@ impl Lifecycle for HostSpec {
         Err(Rejection::unsupported("cannot create a host directly; use a join token"))
     }
 
-    /// Sets a host's cordon and taints. Labels in the update are ignored, because a host's labels
-    /// come from its agent.
-    fn update(tx: &mut Transaction<'_>, _: &Host, new: &Manifest<Self>) -> ApplyResult {
+    /// Sets a host's cordon, taints and site. Labels in the update are ignored, because a host's
+    /// labels come from its agent.
+    fn update(tx: &mut Transaction<'_>, old: &Host, new: &Manifest<Self>) -> ApplyResult {
+        let is_moved = old.spec.site != new.spec.site && !tx.is_from_0_2;
+        if is_moved {
+            new.spec.site.iter().try_for_each(|site| tx.require_site(site))?;
+        }
         tx.set_taints(new.id, &new.spec.taints)?;
+        if is_moved {
+            tx.assign_site(new.id, new.spec.site.clone());
+            let message = format!("{old} is now in site {}", tx.require_host(new.id)?.site_name());
+            tx.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(new.id), message);
+        }
         tx.set_cordon(new.id, new.spec.cordon.as_deref())?;
         Ok(Outcome::Stored(ResourceId::Host(new.id)))
     }
@@ -68,15 +78,42 @@ impl Transaction<'_> {
         }
     }
 
+    /// Derives the labels of `host`, and what follows from them, from its inventory and spec.
+    fn label(&self, host: &mut Host) {
+        let reported =
+            host.status.inventory.as_ref().map(|it| it.labels.clone()).unwrap_or_default();
+        host.meta.labels = match &host.spec.site {
+            Some(site) => reported.with(SITE_LABEL, site),
+            None => reported,
+        };
+        host.status.location = HostLocation::of(&host.meta.labels);
+        host.status.group = self.resources.host_groups.grouping_for(&host.meta.labels);
+    }
+
+    /// Puts a host into `site`, or leaves that to its agent's label.
+    pub(crate) fn assign_site(&mut self, id: HostId, site: Option<Name>) {
+        let Some(before) = self.host(id).cloned() else { return };
+        let mut host = before.clone();
+        host.spec.site = site;
+        self.label(&mut host);
+        let has_inventory = host.status.inventory.is_some();
+        self.put(host);
+        if has_inventory {
+            self.observe_networks(&before);
+            self.refresh_host_pools(id);
+            self.touch_host(id);
+            self.changed
+                .extend(Vec::from_iter(self.vms_on(id).map(|vm| ResourceId::Vm(vm.meta.id))));
+        }
+    }
+
     pub(crate) fn set_inventory(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
         let host = self.require_host(id)?;
         if host.status.inventory.as_ref() != Some(inventory) {
             let (before, mut host) = (host.clone(), host.clone());
-            let is_relabelled = host.meta.labels != inventory.labels;
-            host.meta.labels = inventory.labels.clone();
-            host.status.location = HostLocation::of(&inventory.labels);
-            host.status.group = self.resources.host_groups.grouping_for(&inventory.labels);
             let previous = host.status.inventory.replace(inventory.clone());
+            self.label(&mut host);
+            let is_relabelled = host.meta.labels != before.meta.labels;
             host.status.may_be_reinstalled = false;
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
@@ -252,6 +289,7 @@ impl Transaction<'_> {
         let name = &host.meta.name;
         self.revoke(Peer::Host(id));
         self.rejoined.remove(&id);
+        self.sites.registers.remove(&id);
         self.pki.absent.remove(&id);
         self.resources.tokens.remove_where(|token| token.spec.host == Some(id));
         let message = format!("host {name} removed and its certificates revoked");

@@ -12,11 +12,14 @@ use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
+use crate::constraints::site::most_beside;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::pool::{PendingRemoval, StoragePool, StoragePoolSpec, StoragePoolStatus};
 use crate::resources::vm::Vm;
 use crate::store::{Manifest, default_project};
+use novacron_protocol::limits::POOLS_MAX;
 
 impl Lifecycle for StoragePoolSpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
@@ -66,7 +69,11 @@ impl Transaction<'_> {
         let settings = &new.spec.settings;
         new.spec.key.iter().try_for_each(|key| self.check_sealed(key))?;
         settings.projects.iter().try_for_each(|name| self.require_project(name).map(drop))?;
-        let mut others = self.pools().filter(|other| other.meta.id != new.id);
+        let others = || self.pools().filter(|other| other.meta.id != new.id);
+        let count =
+            most_beside(&settings.host_labels, others().map(|it| &it.spec.settings.host_labels));
+        check_limit(count, POOLS_MAX, "pools that one site can have")?;
+        let mut others = others();
         match others.find(|other| directories_overlap(settings, &other.spec.settings)) {
             Some(other) => Err(conflict!(
                 "cannot use {} for pool {}: {other} is in {}",

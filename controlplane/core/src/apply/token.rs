@@ -14,6 +14,12 @@ use crate::store::Manifest;
 impl Lifecycle for TokenSpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
         let spec = &new.spec;
+        if let Some(site) = &spec.site {
+            if spec.role != JoinRole::Host {
+                return Err(Rejection::invalid("site", "only hosts belong to sites"));
+            }
+            tx.require_site(site)?;
+        }
         let purpose = match (spec.host, spec.replaces) {
             (Some(_), _) if spec.role != JoinRole::Host => {
                 return Err(Rejection::invalid("role", "only hosts can rejoin"));

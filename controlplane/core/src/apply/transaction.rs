@@ -1,11 +1,11 @@
 //! Mutable access to the cluster state while one Raft log entry is applied.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::telemetry::trace::TraceParent;
-use novacron_protocol::{HostId, Name, VmId};
+use novacron_protocol::{HostId, Name, Timestamp, VmId};
 
 use crate::command::Envelope;
 use crate::outcome::Rejection;
@@ -54,6 +54,8 @@ pub(crate) struct Transaction<'a> {
     pub(crate) awaited: Vec<Operation>,
     /// Whether the request being executed is the head of its VM's queue.
     pub(crate) is_dequeuing: bool,
+    /// When the VMs that the command moves were taken over, by the clocks of their new hosts.
+    pub(crate) taken_over_at: BTreeMap<VmId, Timestamp>,
 }
 
 impl<'a> Transaction<'a> {
@@ -71,6 +73,7 @@ impl<'a> Transaction<'a> {
             vacated,
             awaited: Vec::new(),
             is_dequeuing: false,
+            taken_over_at: BTreeMap::new(),
         }
     }
 

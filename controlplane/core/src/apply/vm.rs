@@ -282,7 +282,7 @@ impl Transaction<'_> {
         // A VM that is restored with its id must also outrank itself from before a correction.
         let now_ms = self.clock.0.max(self.clock_peak.map_or(0, |peak| peak.0 + 1));
         self.update_vm(id, |status| {
-            status.host = Some(host_id);
+            (status.host, status.former_site) = (Some(host_id), None);
             status.epoch = now_ms.max(status.epoch + 1);
             (status.lease_generation, status.hardware_revision) = (Generation(0), Generation(0));
             status.arrival_revision = Generation(0);

@@ -45,7 +45,13 @@ pub enum HostCommand {
     /// Removes a permanently lost host, even if it has VMs or volumes.
     RemoveLost { host: HostId },
     /// Re-registers a host that joined after the restored backup was taken.
-    Adopt { host: HostId, inventory: HostInventory },
+    /// `site` is the one in the host's desired state.
+    Adopt {
+        host: HostId,
+        inventory: HostInventory,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        site: Option<Name>,
+    },
     /// After a restore, imports VMs from the desired state that a host's agent has on disk.
     ResyncVms { host: HostId, held: Vec<(DesiredVm, VmState)> },
     /// After a control-plane restore, records which VMs have a disk replica on `host`. `senders`

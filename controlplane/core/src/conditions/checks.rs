@@ -26,6 +26,8 @@ use crate::store::Object;
 const INSTANCES_MAX: usize = 5;
 /// Time that a transfer may take beyond two intervals before a replica counts as stale.
 const REPLICA_GRACE: Millis = Millis(5 * 60_000);
+/// Time after the start of an HA VM in which its standby host may still be getting ready.
+const PROTECTION_GRACE: Millis = Millis(5 * 60_000);
 /// Time for a host that has reconnected to report the runs of its schedules.
 const REPORT_GRACE: Millis = Millis(60_000);
 
@@ -46,6 +48,11 @@ pub(super) fn host_unreachable(survey: &Survey<'_>, host: &Host) -> Option<Strin
     (host.status.connectivity == Connectivity::Disconnected
         && !survey.state.is_in_maintenance(host))
     .then(|| format!("{host} is unreachable; any VMs on it may still be running"))
+}
+
+pub(super) fn host_without_lease(_: &Survey<'_>, host: &Host) -> Option<String> {
+    (host.is_connected() && host.status.lease.lacks_lease)
+        .then(|| format!("{host} has no lease, and keeps its HA VMs off"))
 }
 
 pub(super) fn host_in_maintenance(survey: &Survey<'_>, host: &Host) -> Option<String> {
@@ -143,6 +150,13 @@ pub(super) fn vm_replica(Survey { state, now, .. }: &Survey<'_>, vm: &Vm) -> Opt
     })
 }
 
+/// A disarmed cluster and an unreachable host have conditions of their own.
+pub(super) fn vm_unprotected(Survey { state, now, .. }: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let is_settled = matches!(state.observed(vm), ObservedState::Known { state: VmState::Running, at, .. } if *now > at + PROTECTION_GRACE);
+    let cause = (is_settled && state.disarmed().is_none()).then(|| state.why_unprotected(vm))??;
+    Some(format!("{vm} would not fail over: {cause}"))
+}
+
 pub(super) fn vm_machine_type(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
     let (machine, offer) =
         (&vm.status.pin.as_ref()?.machine, survey.state.host_of(vm)?.platform()?);
@@ -200,7 +214,7 @@ pub(super) fn disarmed(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
 }
 
 pub(super) fn recovery_mode(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
-    let message = "the cluster is in recovery mode: HA VMs stay off, and no VM can be changed";
+    let message = "the cluster is in recovery mode: no VM can be changed";
     of_cluster(state, state.recovery_mode().map(|_| message.to_owned()))
 }
 

@@ -89,7 +89,9 @@ pub(crate) fn first_destination(
 pub(crate) fn without(state: &State, vms: &[Vm]) -> State {
     let mut vacated = state.clone();
     for vm in vms {
-        vacated.resources.vms.modify(vm.meta.id, state.applied, |_, status| status.host = None);
+        let site = state.site_of(vm).map(Box::from);
+        let vms = &mut vacated.resources.vms;
+        vms.modify(vm.meta.id, state.applied, |_, it| (it.host, it.former_site) = (None, site));
     }
     vacated
 }

@@ -16,6 +16,7 @@ use super::network::{self, NetworkMismatch};
 use super::platform::{self, PlatformMismatch};
 use super::reserve::{self, ReserveConflict};
 use super::rules::{self, RuleConflict, RuleSet};
+use super::site;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
 use crate::resources::vm::replica::Replica;
@@ -35,6 +36,8 @@ pub enum FilterReason {
     NoInventory,
     #[error("it lacks the label {key}={value}")]
     LabelMissing { key: String, value: String },
+    #[error("it is in another site")]
+    OtherSite,
     #[error("{wanted} CPUs wanted, {free} free")]
     Cpus { wanted: VcpuCount, free: VcpuCount },
     #[error("{wanted} memory wanted, {free} free")]
@@ -160,6 +163,10 @@ fn reasons_against_host(
     host: &Host,
     rules: &RuleSet<'_>,
 ) -> Vec<FilterReason> {
+    // A replica in another site is older than that rule, and may be the only copy.
+    if site::is_elsewhere(state, vm, host) && vm.status.replicas.on(host.meta.id).is_none() {
+        return vec![FilterReason::OtherSite];
+    }
     let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
     reasons.extend(cloud::launch_conflicts(state, vm, host).into_iter().map(FilterReason::Cloud));
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
@@ -211,6 +218,24 @@ pub fn reasons_against_move_with(
     host: &Host,
     rules: &RuleSet<'_>,
 ) -> Vec<FilterReason> {
+    match site::is_elsewhere(state, vm, host) {
+        true => vec![FilterReason::OtherSite],
+        false => reasons_against_destination(state, vm, host, rules),
+    }
+}
+
+/// Like [`reasons_against_move`], for a destination that was asked for and so may be in any site.
+pub fn reasons_against_named_move(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
+    reasons_against_destination(state, vm, host, &RuleSet::new(state, vm))
+}
+
+/// Like [`reasons_against_named_move`], with the `rules` of `vm` prepared once for many hosts.
+pub(crate) fn reasons_against_destination(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+    rules: &RuleSet<'_>,
+) -> Vec<FilterReason> {
     if vm.status.host == Some(host.meta.id) {
         return vec![FilterReason::CurrentHost];
     }
@@ -235,6 +260,9 @@ pub fn reasons_against_move_with(
 /// requirements, such as labels and networks, but needs no free CPUs or memory.
 pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
     let known = vm.status.replicas.on(host.meta.id);
+    if known.is_none() && site::is_elsewhere(state, vm, host) {
+        return vec![FilterReason::OtherSite];
+    }
     let used = known.map(|known| host.status.allocated.minus(&known.usage()));
     let is_busy = |reason: &FilterReason| {
         matches!(
@@ -358,7 +386,7 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
         reasons.push(FilterReason::NoInventory);
         return reasons;
     };
-    if let Some((key, value)) = vm.spec.host_labels.first_missing_in(&inventory.labels) {
+    if let Some((key, value)) = vm.spec.host_labels.first_missing_in(&host.meta.labels) {
         reasons.push(FilterReason::LabelMissing { key: key.to_owned(), value: value.to_owned() });
     }
     reasons

@@ -4,7 +4,7 @@
 use novacron_protocol::scheduling::rebalance::{PlannedMove, RebalanceMode};
 use novacron_protocol::{Millis, Timestamp};
 
-use crate::constraints::filter::reasons_against_move;
+use crate::constraints::filter::reasons_against_named_move;
 use crate::resources::host::Host;
 use crate::resources::scheduling::rebalance::ActivePlan;
 use crate::resources::vm::Vm;
@@ -41,7 +41,7 @@ pub(crate) fn next(state: &State, at: Timestamp) -> PlanStep {
     let planned = plan.moves.get(plan.started);
     let is_feasible = |planned: &PlannedMove| {
         let pair = state.vm(planned.vm.id).zip(state.host(planned.to.id));
-        pair.is_some_and(|(vm, host)| reasons_against_move(state, vm, host).is_empty())
+        pair.is_some_and(|(vm, host)| reasons_against_named_move(state, vm, host).is_empty())
     };
     let can_overlap = |planned: &PlannedMove| {
         busy_hosts.len() < state.rebalancer.settings.parallel as usize

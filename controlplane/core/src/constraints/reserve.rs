@@ -1,18 +1,20 @@
 //! N+1 capacity: each HA VM has a standby host that keeps enough resources free to restart it.
 //!
-//! The reservations together are a failover plan for every single host. Checking a placement
-//! against them involves only the chosen host and one standby host, not the whole fleet.
+//! The reservations together are a failover plan for every single host. Only the setting
+//! `n_plus_one` makes them binding: without it, other VMs may take the capacity, and the reservation
+//! then moves. Checking a placement against them involves only the chosen host and one standby host.
 
 use std::cell::OnceCell;
 
+use imbl::OrdSet;
 use novacron_protocol::capacity::{AffectedVm, CAPACITY_ROWS_MAX, FailoverCapacity, StandbyHost};
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
 use novacron_protocol::scheduling::rules::{FailureDomain, RuleKind};
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, VmId};
 
-use super::dedicated;
 use super::rules::{RuleSet, related};
+use super::{dedicated, network, site};
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::scheduling::reserve::{FailoverReserve, VmReservation};
 use crate::resources::vm::Vm;
@@ -36,11 +38,16 @@ impl State {
         &self.failover_reserve
     }
 
-    /// Whether `vm` is an HA VM and N+1 capacity is enabled.
+    /// Whether the reservations are binding.
+    pub fn keeps_reserve(&self) -> bool {
+        self.default_policy().n_plus_one
+    }
+
+    /// Whether `vm` should have a reservation.
     pub(crate) fn needs_standby(&self, vm: &Vm) -> bool {
         vm.spec.ha.fails_over()
             && vm.status.target != TargetState::Absent
-            && self.default_policy().n_plus_one
+            && (!self.sites.voters.is_empty() || self.keeps_reserve())
     }
 }
 
@@ -89,6 +96,7 @@ pub(super) fn conflict(
         growth != ResourceUsage { desired_set_bytes: growth.desired_set_bytes, ..<_>::default() }
     };
     let lacks_standby = state.needs_standby(vm)
+        && state.keeps_reserve()
         && grows()
         && StandbySearch::new(state, vm, host.meta.id, can_restart).find().is_none();
     lacks_standby.then_some(ReserveConflict::NoStandby)
@@ -101,7 +109,8 @@ pub(super) fn takes_reserve(
     host: &Host,
     growth: impl FnOnce() -> ResourceUsage,
 ) -> bool {
-    let Some(peak) = state.failover_reserve.peak(host.meta.id, vm.meta.id) else { return false };
+    let peak = state.failover_reserve.peak(host.meta.id, vm.meta.id);
+    let Some(peak) = peak.filter(|_| state.keeps_reserve()) else { return false };
     let (used, growth) = (host.status.allocated.plus(&peak), growth());
     let lacks_disk = |pool| {
         host.disk_capacity(pool).is_some_and(|it| {
@@ -161,8 +170,25 @@ impl<'a> StandbySearch<'a> {
         let (state, source) = (self.state, self.source);
         let (reserve, hosts) = (&state.failover_reserve, &state.resources.hosts);
         let present = reserve.standby_of(self.vm.meta.id);
-        let shared = reserve.hosts().map(|(id, _)| id);
+        let shared = reserve.hosts().map(|(id, _)| id).take_while(|_| state.keeps_reserve());
         // Starting after the source keeps all searches from passing the same full hosts.
+        let ring = |ids: OrdSet<HostId>| {
+            let earlier = hosts.select(ids.clone(), None).take_while(move |it| it.meta.id < source);
+            hosts.select(ids, Some(source)).chain(earlier).map(|host| host.meta.id)
+        };
+        let site = state.host(source).filter(|_| !state.sites.voters.is_empty());
+        if let Some(site) = site.map(|host| state.host_ids_in_site(host.site_name())) {
+            let shared = shared.clone().filter(|id| site.contains(id));
+            let present = present.filter(|id| site.contains(id));
+            let found = present
+                .into_iter()
+                .chain(shared)
+                .chain(ring(site.clone()))
+                .find_map(|it| self.on(it));
+            if found.is_some() || !site::may_leave(self.vm) {
+                return found;
+            }
+        }
         let earlier = hosts.iter().take_while(|host| host.meta.id < source);
         let others = hosts.after(Some(source)).chain(earlier).map(|host| host.meta.id);
         present.into_iter().chain(shared).chain(others).find_map(|host| self.on(host))
@@ -180,6 +206,14 @@ impl<'a> StandbySearch<'a> {
         }
         self.checks += 1;
         let host = state.host(standby).filter(|host| host.is_connected())?;
+        let is_near = state.host(source).is_some_and(|it| host.is_in_site(it.site_name()));
+        if !is_near
+            && !state.sites.voters.is_empty()
+            && !site::may_leave(vm)
+            && self.required.is_none()
+        {
+            return None;
+        }
         let mut used = host.status.allocated.plus(&reserve.demand(standby, source, vm.meta.id));
         if vm.hosts().any(|own| own == standby) {
             used = used.minus(&self.usage);
@@ -187,6 +221,9 @@ impl<'a> StandbySearch<'a> {
         let fits = has_compute(host, &used, &self.usage)
             && (self.can_restart)(vm, host, &used)
             && dedicated::shortage(state, vm, host).is_none()
+            && (state.sites.voters.is_empty()
+                || network::excess(state, vm, host, host.status.allocated.desired_set_bytes)
+                    .is_none())
             && allows_standby(self.rules.get_or_init(|| RuleSet::new(state, vm)), host);
         fits.then(|| {
             // A replica has its own reservation of disk space.
@@ -212,7 +249,8 @@ fn required_host(state: &State, vm: &Vm, source: HostId) -> Option<HostId> {
 
 /// Lists the standby hosts, and the VMs that lack one.
 pub fn report(state: &State) -> FailoverCapacity {
-    let reserve = &state.failover_reserve;
+    let none = FailoverReserve::default();
+    let reserve = if state.keeps_reserve() { &state.failover_reserve } else { &none };
     let standby = |(id, peak): (HostId, &ResourceUsage)| {
         let local = peak.pools.iter().filter(|(pool, _)| !state.is_shared_pool(Some(*pool)));
         Some(StandbyHost {

@@ -59,7 +59,8 @@ pub fn plan(
         UpgradeNodeId::Host(id) => state.vms_on(id).any(|vm| vm.spec.needs_lease()),
         UpgradeNodeId::Member(_) => false,
     };
-    let restarts_member = request.reboot || !nodes.is_empty();
+    // In the log of release 0.2.0, which has no voters, the leader grants the leases.
+    let restarts_member = (request.reboot || !nodes.is_empty()) && state.sites.voters.is_empty();
     if restarts_member
         && members.len() < 3
         && state.disarmed().is_none()

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
-use novacron_protocol::vm::lease;
-use novacron_protocol::wire::agent::{Heartbeat, HostReport};
+use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
@@ -19,16 +18,16 @@ use crate::command::{
     ClusterCommand, Command, FederationCommand, HostCommand, OperationCommand, VmCommand,
 };
 use crate::constraints::missing_disks;
-use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
 use crate::controllers::locked_keys::LockedKeys;
 use crate::controllers::placement::VmPlacer;
 use crate::controllers::preemption::PreemptionController;
 use crate::controllers::replica::ReplicaPlacer;
+use crate::controllers::site::{ReleaseRequest, SiteController};
 use crate::forecast::Forecasts;
 use crate::resources::federation::reservation::ReservationCommand;
 use crate::resources::host::{Host, HostKey, HostSpec};
-use crate::resources::vm::{VmKey, VmReport};
+use crate::resources::vm::{Vm, VmKey, VmReport};
 use crate::scheduler::drain::{self, DrainStep};
 use crate::scheduler::failover;
 use crate::state::State;
@@ -42,28 +41,13 @@ const OBSERVATIONS_PER_COMMAND: usize = 48;
 const REPLICAS_PER_COMMAND: usize = 256;
 /// Maximum number of timed-out operations listed in one `Expire` command.
 const EXPIRIES_PER_COMMAND: usize = 1_000;
-/// Pause per lost host after a search that found no VM to fail over. After an outage, thousands of
-/// hosts are lost, and searching their VMs in every pass would delay their return.
-const FAILOVER_PAUSE_PER_HOST: Duration = Duration::from_micros(200);
-/// Fewer lost hosts are searched in every pass.
-const FAILOVER_PAUSE_HOSTS_MIN: usize = 50;
 
 /// The Raft leader's controller for hosts and VMs. Holds the latest agent reports received since
 /// this member became leader.
 #[derive(Debug, Default)]
 pub struct FleetController {
     liveness: HostLiveness,
-    leases: LeaseIssuer,
-    /// Time of the last message from any host.
-    last_contact: Duration,
-    /// The time at which this member became the Raft leader, or last received a message from a host
-    /// after losing contact with all hosts. The wait before a failover starts no earlier than this
-    /// time.
-    contact_since: Duration,
-    /// Monotonic time of the latest call to [`Self::reconcile`].
-    reconciled_at: Duration,
-    /// The earliest time for the next search for VMs to fail over.
-    failover_search_at: Duration,
+    sites: SiteController,
     inventories: BTreeMap<HostId, HostInventory>,
     /// Hosts whose latest inventory may differ from the recorded one.
     new_inventories: BTreeSet<HostId>,
@@ -91,48 +75,22 @@ impl FleetController {
     /// Creates the controller for a new leader. A host counts as disconnected after `host_timeout`
     /// without a message.
     pub fn new(now: Duration, host_timeout: Duration) -> Self {
-        Self {
-            liveness: HostLiveness::new(now, host_timeout),
-
-            last_contact: now,
-            contact_since: now,
-            reconciled_at: now,
-            ..Self::default()
-        }
+        Self { liveness: HostLiveness::new(now, host_timeout), ..Self::default() }
     }
 
-    pub fn handle_heartbeat(
-        &mut self,
-        now: Duration,
-        host: HostId,
-        session: u64,
-        heartbeat: &Heartbeat,
-    ) {
-        self.handle_contact(now, host);
-        self.leases.handle_heartbeat(host, session, heartbeat);
-    }
-
-    fn handle_contact(&mut self, now: Duration, host: HostId) {
+    pub fn handle_heartbeat(&mut self, now: Duration, host: HostId) {
         self.liveness.handle_contact(now, host);
-        if now.saturating_sub(self.last_contact) > lease::HEARTBEAT_INTERVAL_MAX * 2 {
-            self.contact_since = now;
-        }
-        self.last_contact = now;
-    }
-
-    /// Returns the issuer that grants HA leases in response to host heartbeats.
-    pub fn leases(&mut self) -> &mut LeaseIssuer {
-        &mut self.leases
     }
 
     pub fn handle_inventory(&mut self, now: Duration, host: HostId, inventory: HostInventory) {
-        self.handle_contact(now, host);
+        self.liveness.handle_contact(now, host);
         self.inventories.insert(host, inventory);
         self.new_inventories.insert(host);
     }
 
     pub fn handle_report(&mut self, now: Duration, host: HostId, report: HostReport) {
-        self.handle_contact(now, host);
+        self.liveness.handle_contact(now, host);
+        self.sites.handle_report(host);
         match report.overrides.is_empty() {
             true => self.overriding.remove(&host),
             false => self.overriding.insert(host),
@@ -151,7 +109,7 @@ impl FleetController {
 
     /// Records a host's report on its outgoing and incoming disk replication.
     pub fn handle_replicas(&mut self, now: Duration, host: HostId, replicas: Vec<ObservedReplica>) {
-        self.handle_contact(now, host);
+        self.liveness.handle_contact(now, host);
         match replicas.is_empty() {
             true => self.replicas.remove(&host),
             false => self.replicas.insert(host, replicas),
@@ -172,7 +130,6 @@ impl FleetController {
     /// Returns the commands to propose. `now` is monotonic; `at` is wall-clock time, for operation
     /// deadlines.
     pub fn reconcile(&mut self, now: Duration, at: Timestamp, state: &State) -> Vec<Command> {
-        self.reconciled_at = now;
         self.follow_hosts(state);
         // Inventories precede observations, so that a released disk always counts towards a quota.
         let mut commands = self.new_inventories(state);
@@ -180,6 +137,8 @@ impl FleetController {
         if !changes.is_empty() {
             commands.push(HostCommand::SetConnectivity { hosts: changes }.into());
         }
+        // A host reports on a VM that it has taken over, and confirms a set that lacks the VM.
+        commands.extend(self.sites.reconcile(now, state, &self.reports));
         commands.extend(self.new_observations(state));
         commands.extend(self.new_overrides(state));
         commands.extend(self.new_replicas(now, state));
@@ -205,71 +164,54 @@ impl FleetController {
     }
 
     /// The time at which `reconcile` must run even without new messages or state changes.
-    pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
-        let disconnected = state
-            .hosts_with(&HostKey::Unreachable)
-            .filter(|host| host.status.connectivity == Connectivity::Disconnected);
-        let lost = disconnected
-            .map(|host| self.lost_at(host.meta.id))
-            .filter(|at| *at > self.reconciled_at)
-            .min();
-        [self.liveness.poll_timeout(), self.preemption.poll_timeout(), lost]
-            .into_iter()
-            .flatten()
-            .min()
+    pub fn poll_timeout(&self) -> Option<Duration> {
+        self.liveness.poll_timeout().into_iter().chain(self.preemption.poll_timeout()).min()
     }
 
-    /// Returns the earliest time at which the VMs of `host` may fail over. By then the host's
-    /// lease, its time-limited permission to run HA VMs, has certainly expired.
-    ///
-    /// The wait normally starts at the host's last message. If the leader lost contact with all
-    /// hosts, the wait restarts when the first host reconnects. This gives the other hosts time to
-    /// reconnect too.
-    fn lost_at(&self, host: HostId) -> Duration {
-        self.liveness.last_seen(host).max(self.contact_since) + lease::EXPIRED_AFTER
+    /// Returns the requests to send to hosts after a call to [`Self::reconcile`].
+    pub fn take_release_requests(&mut self) -> Vec<ReleaseRequest> {
+        self.sites.take_requests()
     }
 
-    /// Returns commands that move VMs from failed hosts to healthy ones. Reserves capacity for
-    /// those VMs in `plan`, a scratch copy of the cluster state. Skips the `withheld` hosts, which
-    /// cannot be sent their desired state.
+    /// Returns commands that move the VMs that their sites leave to the control plane. Reserves
+    /// capacity for them in `plan`, a scratch copy of the cluster state. Skips the `withheld` hosts,
+    /// which cannot be sent their desired state.
     fn failovers(
         &mut self,
         now: Duration,
         plan: &mut State,
         withheld: &BTreeSet<HostId>,
     ) -> Vec<Command> {
-        self.leases.settle(plan);
-        if now < self.failover_search_at {
-            return Vec::new();
-        }
-        let is_armed = plan.disarmed().is_none();
-        let is_lost = |host: &Host| match host.status.connectivity {
-            // The control plane was restored from a backup, and this host has not reported its VMs
-            // since. The recorded list of its VMs may be outdated, so do not fail them over.
-            _ if host.status.needs_resync => false,
-            Connectivity::Down => true,
-            Connectivity::Disconnected => is_armed && now >= self.lost_at(host.meta.id),
-            Connectivity::Joining | Connectivity::Connected => false,
-        };
         let known = plan.clone();
-        let lost: Vec<&Host> = known
-            .hosts_with(&HostKey::Unreachable)
-            .filter(|host| is_lost(host) && !withheld.contains(&host.meta.id))
-            .collect();
-        let mut moves = failover::moves(plan, &lost, withheld);
+        let down = known.hosts_with(&HostKey::Unreachable).filter(|host| {
+            host.status.connectivity == Connectivity::Down && !self.sites.is_losing(host.meta.id)
+        });
+        let revoked = self.sites.revoked(&known).filter(|_| known.disarmed().is_none());
+        // After a restore, the list of a host's VMs may be outdated until it has reported.
+        let is_known =
+            |host: &&Host| !host.status.needs_resync && !withheld.contains(&host.meta.id);
+        let lost: Vec<&Host> = down.chain(revoked).filter(is_known).collect();
+        // Nothing stops a standby host from claiming the VMs of a host that is only said to be down.
+        let is_down = |host: &Host| host.status.connectivity == Connectivity::Down;
+        let is_ready = |vm: &Vm| {
+            !known.host_of(vm).is_some_and(is_down) || known.uninformed_standby(vm).is_none()
+        };
         let mut commands = Vec::new();
-        let failing: BTreeSet<_> = moves.keys().copied().chain(self.leases.suspended()).collect();
-        for host in failing.into_iter().filter_map(|id| known.host(id)) {
-            let moves = moves.remove(&host.meta.id).unwrap_or_default();
-            if !moves.is_empty() || self.leases.is_suspended(host.meta.id) {
-                let (host, generation) = (host.meta.id, host.status.generation);
-                self.leases.suspend(host, generation);
-                commands.push(HostCommand::FailOver { host, generation, moves }.into());
+        for (id, moves) in failover::moves(plan, &lost, withheld, is_ready) {
+            let Some(host) = known.host(id).filter(|_| !moves.is_empty()) else { continue };
+            if is_down(host) || self.sites.is_released(host) {
+                let generation = host.status.generation;
+                commands.push(HostCommand::FailOver { host: id, generation, moves }.into());
+            } else {
+                let vms = moves.iter().filter_map(|(vm, _)| known.vm(*vm));
+                self.sites.request_release(now, &known, host, vms);
             }
         }
-        if commands.is_empty() && lost.len() >= FAILOVER_PAUSE_HOSTS_MIN {
-            self.failover_search_at = now + FAILOVER_PAUSE_PER_HOST * lost.len() as u32;
-        }
+        // A host that is back before its VMs have moved needs a new generation to get a lease.
+        commands.extend(self.sites.returned(&known).map(|host| {
+            let (host, generation) = (host.meta.id, host.status.generation);
+            HostCommand::FailOver { host, generation, moves: Vec::new() }.into()
+        }));
         commands
     }
 
@@ -277,7 +219,10 @@ impl FleetController {
     fn follow_hosts(&mut self, state: &State) {
         let earlier = std::mem::replace(&mut self.hosts, state.store().clone());
         self.liveness.handle_fleet(self.hosts.len());
-        let changed = self.hosts.changes_since(&earlier).map(|change| change.id);
+        let changed = self.hosts.changes_since(&earlier).map(|change| {
+            self.sites.handle_host(state, change.old, change.new);
+            change.id
+        });
         for id in changed.chain(self.liveness.returning()).collect::<Vec<_>>() {
             let host = state.host(id);
             self.liveness.handle_host(id, host);
@@ -368,7 +313,8 @@ impl FleetController {
                 commands.push(observe(&[]));
             }
             commands.extend(updates.chunks(OBSERVATIONS_PER_COMMAND).map(observe));
-            has_newer_set || !updates.is_empty()
+            // What a host reports of a VM that it has taken over counts once that is recorded.
+            has_newer_set || !updates.is_empty() || !report.site.takeovers.is_empty()
         });
         commands
     }

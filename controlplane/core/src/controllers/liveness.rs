@@ -84,11 +84,6 @@ impl HostLiveness {
         self.returning.iter().copied()
     }
 
-    /// Time of the last message from `host`, or the start of this leadership if that is later.
-    pub(crate) fn last_seen(&self, host: HostId) -> Duration {
-        self.seen_at.get(&host).copied().unwrap_or(self.since).max(self.since)
-    }
-
     /// Lists when the connected hosts time out, in ascending order: those that this leader has not
     /// heard from, and the others.
     fn deadlines(&self) -> [impl Iterator<Item = (Duration, HostId)>; 2] {

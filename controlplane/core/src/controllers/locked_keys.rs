@@ -36,7 +36,7 @@ impl LockedKeys {
             key.is_some_and(|sealed| self.0.contains(&sealed.key))
         };
         let is_withheld = |host: &&Host| {
-            state.vms_on(host.meta.id).any(|vm| self.are_needed_by(&vm.spec))
+            state.served_vms(host.meta.id).iter().any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.leftovers.iter().any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.pools.keys().any(is_locked)
                 || state.credentials_of(host).is_some_and(|it| self.0.contains(&it.spec.value.key))

@@ -20,7 +20,7 @@ use crate::state::State;
 /// of host reports.
 const PLACEMENTS_PER_ROUND: usize = 256;
 /// A search that finds no host may visit all hosts. This limit on such visits per round keeps VMs
-/// that fit nowhere from delaying lease renewals.
+/// that fit nowhere from delaying reports.
 const FAILED_VISITS_PER_ROUND: usize = 250_000;
 /// Number of refused requests that a round remembers, in order to skip equal ones.
 const REFUSALS_REMEMBERED: usize = 32;
@@ -125,6 +125,7 @@ impl PlacementRequest {
     fn of(state: &State, vm: &Vm) -> Option<Self> {
         let has_history = state.may_run_already(vm)
             || vm.status.origin != DiskOrigin::Image
+            || vm.status.former_site.is_some()
             || vm.status.replicas.iter().next().is_some()
             || state.hosts_with(&HostKey::Leftover(vm.meta.id)).next().is_some();
         (!has_history).then(|| Self {

@@ -13,7 +13,11 @@ pub fn propose(state: &State, inputs: &PlanInputs<'_>) -> Option<Command> {
     if !state.rebalancer().settings.is_automatic_at(inputs.at) {
         return None;
     }
-    let moves = plan(state, inputs).moves;
+    let mut moves = plan(state, inputs).moves;
+    moves.retain(|planned| {
+        let site = state.vm(planned.vm.id).and_then(|vm| state.site(state.site_of(vm)?));
+        site.is_none_or(|site| site.spec.allows_maintenance(inputs.at))
+    });
     (!moves.is_empty()).then(|| RebalanceCommand::Start { moves, is_automatic: true }.into())
 }
 

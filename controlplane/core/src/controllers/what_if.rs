@@ -13,9 +13,7 @@ use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, Name, OperationId, VmId};
 use uuid::Uuid;
 
-use crate::command::{
-    Command, Envelope, FailoverScope, HostCommand, NewVm, StartPolicy, VmCommand,
-};
+use crate::command::{Command, Envelope, HostCommand, NewVm, StartPolicy, VmCommand};
 use crate::constraints;
 use crate::outcome::{ApplyResult, Rejection, RejectionCode};
 use crate::resources::host::Host;
@@ -94,15 +92,14 @@ impl WhatIf {
         if self.state.disarmed().is_some() {
             return Ok(());
         }
-        for &host in failed {
-            self.apply(HostCommand::ConfirmDown { host, vms: FailoverScope::Protected })?;
-        }
+        let hosts = failed.iter().map(|id| (*id, Connectivity::Down)).collect();
+        self.apply(HostCommand::SetConnectivity { hosts })?;
         let remaining = |state: &State| failed.iter().flat_map(|id| state.vms_on(*id)).count();
         // One command moves a limited number of VMs.
         loop {
             let before = self.state.clone();
             let lost: Vec<&Host> = failed.iter().filter_map(|id| before.host(*id)).collect();
-            for (host, moves) in failover::moves(&mut before.clone(), &lost, failed) {
+            for (host, moves) in failover::moves(&mut before.clone(), &lost, failed, |_| true) {
                 let generation = self.state.resources.hosts.require(host)?.status.generation;
                 self.apply(HostCommand::FailOver { host, generation, moves })?;
             }

@@ -191,6 +191,12 @@ pub enum EventKind {
     /// An operator confirmed that a host is off.
     #[strum(to_string = "host.down")]
     HostDown,
+    /// A host lost contact with its site, and forced its HA VMs off.
+    #[strum(to_string = "host.lease-lost")]
+    HostLeaseLost,
+    /// A request was made on a host, without the control plane.
+    #[strum(to_string = "host.local-request")]
+    HostLocalRequest,
     /// A host was excluded from placement.
     #[strum(to_string = "host.cordoned")]
     HostCordoned,
@@ -337,6 +343,9 @@ pub enum EventKind {
     /// A VM was reassigned because its host is lost.
     #[strum(to_string = "vm.failed-over")]
     VmFailedOver,
+    /// A VM was taken over by hand although another copy existed. The disks of both are kept.
+    #[strum(to_string = "vm.ran-twice")]
+    VmRanTwice,
     /// A host kept the disks of an old copy or an unused replica of a VM.
     #[strum(to_string = "vm.disks-kept")]
     VmDisksKept,

@@ -1,19 +1,23 @@
 //! Hypervisor hosts and their resource accounting.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use novacron_protocol::encoding::tagged::is_default;
 use novacron_protocol::host::{
     Connectivity, HostCapacity, HostInventory, HostPlatform, PoolCapacity,
 };
 use novacron_protocol::limits::HOSTS_MAX;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
+use novacron_protocol::site::register::VoterId;
+use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
 use novacron_protocol::storage::pool::{LockSupport, PoolHealth, PoolReport};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
+use novacron_protocol::wire::site::{DesiredSite, EventNumber, LeaseReport};
 use novacron_protocol::{
     ByteCount, Digest, Generation, HostId, Labels, Name, ObjectId, OperationId, Timestamp,
     VcpuCount, VmId, VolumeId,
@@ -25,7 +29,7 @@ use crate::store::{Object, Spec};
 /// The cordon of a host that reboots. Other cordons stay after the reboot.
 pub(crate) const REBOOT_CORDON: &str = "rolling reboot";
 
-/// A hypervisor host. Its labels are copied from the inventory that its agent reports.
+/// A hypervisor host. Its labels are those that its agent reports, and the site of its spec.
 pub type Host = Object<HostSpec>;
 
 /// The settings of a host that operators control.
@@ -39,6 +43,9 @@ pub struct HostSpec {
     /// The secret that the agent of a cloud host receives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<SecretRef>,
+    /// The site to which an admin has assigned the host. It replaces the agent's label `site`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
 }
 
 impl Spec for HostSpec {
@@ -59,6 +66,7 @@ impl Spec for HostSpec {
             host.domain(FailureDomain::Rack).map(|id| HostKey::Domain(FailureDomain::Rack, id)),
             host.domain(FailureDomain::Site).map(|id| HostKey::Domain(FailureDomain::Site, id)),
             host.status.group.map(|group| HostKey::Group(group.id)),
+            host.cloud().is_none().then(|| HostKey::Site(host.status.location.site())),
             host.status
                 .inventory
                 .as_ref()
@@ -72,7 +80,10 @@ impl Spec for HostSpec {
                 .into_iter()
                 .chain((pool.locks == LockSupport::Broken).then_some(HostKey::BrokenLocks(pool.id)))
         });
-        keys.into_iter().flatten().chain(leftovers).chain(pools).collect()
+        let peers = host.status.site.iter().flat_map(|site| &site.peers);
+        let site =
+            peers.map(|it| HostKey::Peer(it.id)).chain(host.lease_voters().map(HostKey::Voter));
+        keys.into_iter().flatten().chain(leftovers).chain(pools).chain(site).collect()
     }
 }
 
@@ -95,6 +106,12 @@ pub enum HostKey {
     Pool(ObjectId, PoolHealth),
     /// Indexes hosts by the shared pools in which they do not see the locks of other hosts.
     BrokenLocks(ObjectId),
+    /// Indexes hosts other than cloud hosts by their site, which may be the default one.
+    Site(u64),
+    /// Indexes hosts by each peer in their view of the site.
+    Peer(HostId),
+    /// Indexes hosts by each other host that votes on their lease.
+    Voter(HostId),
 }
 
 /// Identifies one host, rack or site among the failure domains of its kind.
@@ -121,13 +138,20 @@ pub struct HostLocation {
 impl HostLocation {
     /// Reads the labels `site` and `rack`. Racks of the same name in two sites are distinct.
     pub(crate) fn of(labels: &Labels) -> Self {
-        let hash = |name: &str| {
-            let digest = Digest::of(name.as_bytes());
-            u64::from_le_bytes(*digest.0.first_chunk().expect("a digest has 32 bytes"))
-        };
-        let site = labels.value("site");
+        let site = labels.value(SITE_LABEL);
         let rack = labels.value("rack").map(|rack| format!("{} {rack}", site.unwrap_or_default()));
-        Self { site: site.map(hash), rack: rack.as_deref().map(hash) }
+        Self { site: site.map(Self::hash), rack: rack.as_deref().map(Self::hash) }
+    }
+
+    pub(crate) fn hash(name: &str) -> u64 {
+        let digest = Digest::of(name.as_bytes());
+        u64::from_le_bytes(*digest.0.first_chunk().expect("a digest has 32 bytes"))
+    }
+
+    /// The hash of the site's name, also of the default site's.
+    fn site(self) -> u64 {
+        static DEFAULT: LazyLock<u64> = LazyLock::new(|| HostLocation::hash(DEFAULT_SITE));
+        self.site.unwrap_or(*DEFAULT)
     }
 }
 
@@ -166,9 +190,8 @@ pub struct HostStatus {
     pub generation: Generation,
     /// The newest generation of the host's desired state that its agent has persisted.
     pub accepted: Generation,
-    /// Minimum version of the desired state that this host must have received before it is granted
-    /// a lease to run HA VMs. An older version may tell the host to run VMs that have since failed
-    /// over to other hosts.
+    /// Minimum version of the desired state that this host needs for a lease. An older one lists
+    /// VMs that have failed over without a vote of its site.
     pub fence: Generation,
     /// Whether an operator confirmed that the host is off and asked to fail over all its VMs,
     /// including non-HA VMs.
@@ -196,6 +219,15 @@ pub struct HostStatus {
     pub deleted: Vec<VolumeId>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pools: BTreeMap<Name, HostPool>,
+    /// The host's view of its site, as it is in its desired state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<Arc<DesiredSite>>,
+    /// What the host last reported about its lease.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lease: LeaseReport,
+    /// The last event that was stored of those that the host keeps for the control plane.
+    #[serde(skip_serializing_if = "is_default")]
+    pub last_event: EventNumber,
 }
 
 impl Default for HostStatus {
@@ -219,6 +251,9 @@ impl Default for HostStatus {
             drain: None,
             deleted: Vec::new(),
             pools: BTreeMap::new(),
+            site: None,
+            lease: LeaseReport::default(),
+            last_event: EventNumber::default(),
         }
     }
 }
@@ -266,6 +301,14 @@ impl Host {
     /// Whether the host accepts further VMs, if it has room for them.
     pub fn is_schedulable(&self) -> bool {
         self.is_connected() && self.spec.cordon.is_none() && !self.is_shutting_down()
+    }
+
+    /// The other hosts that vote on this host's lease, by its last report.
+    pub fn lease_voters(&self) -> impl Iterator<Item = HostId> {
+        self.status.lease.voters.iter().filter_map(|voter| match voter {
+            VoterId::Host(host) => Some(*host),
+            VoterId::Witness => None,
+        })
     }
 
     /// The address at which other hosts reach this host's agent.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use imbl::OrdMap;
 use novacron_protocol::identity::secret::Sealed;
-use novacron_protocol::limits::POOLS_MAX;
+use novacron_protocol::limits::SITE_OBJECTS_MAX;
 use novacron_protocol::storage::pool::{DiskRemoval, PoolSettings, PoolSpace};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
@@ -64,7 +64,7 @@ impl Spec for StoragePoolSpec {
     type Status = StoragePoolStatus;
     type Key = ();
     const NOUN: &str = "pool";
-    const LIMIT: usize = POOLS_MAX;
+    const LIMIT: usize = SITE_OBJECTS_MAX;
     const SINCE: Version = Version::FIRST;
 }
 

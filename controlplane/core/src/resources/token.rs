@@ -3,7 +3,7 @@
 use novacron_protocol::limits::TOKENS_MAX;
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{Digest, HostId, MemberId, Timestamp, TokenId};
+use novacron_protocol::{Digest, HostId, MemberId, Name, Timestamp, TokenId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -25,6 +25,9 @@ pub struct TokenSpec {
     /// If set, the token lets this already registered host join again, instead of admitting a new
     /// host.
     pub host: Option<HostId>,
+    /// The site of the hosts that join with this token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
 }
 
 /// Tracks how often a join token has been used.

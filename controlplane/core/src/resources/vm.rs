@@ -44,6 +44,7 @@ use self::replica::ReplicaSet;
 use crate::resources::ResourceId;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::scheduling::group::GroupMembership;
+use crate::resources::site::Standby;
 use crate::store::{Manifest, Object, Spec};
 
 /// Encoded size of the name and list header of [`DesiredVm::ports`].
@@ -77,6 +78,7 @@ impl Spec for VmSpec {
         ]
         .into_iter()
         .chain(vm.hosts().map(VmKey::Host))
+        .chain(vm.standby_host().map(VmKey::Standby))
         .chain(vm.spec.placement.symmetric_rules().filter_map(|rule| {
             Some(VmKey::selecting(&vm.meta.project, rule.selector.iter().next()?))
         }))
@@ -116,6 +118,8 @@ pub enum VmKey {
     State(Option<VmState>),
     /// Indexes VMs by host. A migrating VM is listed under both its source and its destination.
     Host(HostId),
+    /// Indexes VMs by the host that may take them over.
+    Standby(HostId),
     Unplaced,
     Replicated,
     /// Indexes VMs that have a recovery point objective.
@@ -168,7 +172,7 @@ pub enum VmKey {
 impl VmKey {
     fn of_port(vm: &Vm, port: &NetworkPort) -> impl Iterator<Item = Self> {
         let id = port.network;
-        (vm.hosts())
+        (vm.serving_hosts())
             .flat_map(move |host| [Self::NetworkHost(id, host), Self::HostNetwork(host, id)])
             .chain(port.addresses.iter().map(move |address| Self::Address(id, *address)))
             .chain([Self::Network(id)])
@@ -316,16 +320,26 @@ pub struct StoredVmStatus {
     /// The NICs on managed networks, with their addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<NetworkPort>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Box<Standby>>,
+    /// The previous standby host, and the first generation of its desired state without the VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub former_standby: Option<(HostId, Generation)>,
+    /// The site of the host that an unplaced VM has lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub former_site: Option<Box<str>>,
 }
 
 impl StoredVmStatus {
     const FORMER_HOSTS_MAX: usize = 16;
 
-    /// Returns whether the VM is on `host`, is migrating to it, or has recently left it.
+    /// Returns whether the VM is on `host`, is migrating to it, has recently left it, or may have been
+    /// taken over by it.
     pub fn has_been_on(&self, host: HostId) -> bool {
         self.host == Some(host)
             || self.migration.as_ref().is_some_and(|migration| migration.peer == host)
             || self.former_hosts.contains(&host)
+            || self.standby.as_ref().is_some_and(|standby| standby.plan.partner == host)
     }
 
     /// Updates `disks_created` from the latest report. This changes the desired state, so it waits
@@ -404,6 +418,9 @@ impl Default for StoredVmStatus {
             dedicated: Vec::new(),
             preemption: None,
             ports: Vec::new(),
+            standby: None,
+            former_standby: None,
+            former_site: None,
         }
     }
 }
@@ -626,6 +643,16 @@ impl Vm {
             .chain(self.status.migration.as_ref().map(|migration| migration.peer))
     }
 
+    /// The host that may take the VM over without the control plane.
+    pub fn standby_host(&self) -> Option<HostId> {
+        Some(self.status.standby.as_ref()?.plan.partner)
+    }
+
+    /// The hosts that need the VM's networks and security groups.
+    pub(crate) fn serving_hosts(&self) -> impl Iterator<Item = HostId> + use<> {
+        self.hosts().chain(self.standby_host())
+    }
+
     /// Returns the host resources reserved for the VM. Each disk reserves its full virtual size. If
     /// the VM's memory size was reduced, the old size stays reserved until the reduction takes
     /// effect. Pinned CPUs and hugepages are not counted, because they come from separate pools.
@@ -762,6 +789,7 @@ impl Vm {
             cluster_move: None,
             claim: self.status.claim,
             trash: self.status.trash,
+            failover: None,
             retention: match self.status.target {
                 // Users cannot delete a protected VM, but a failed clone is deleted automatically.
                 TargetState::Absent if self.status.keeps_disks || self.spec.delete_protection => {

@@ -27,17 +27,18 @@ pub type FailoverMoves = Vec<(VmId, Option<HostId>)>;
 
 /// Plans the failover of the VMs on the `lost` hosts, and reserves capacity on their destinations
 /// in `plan`. VMs of all lost hosts are placed in order of priority, then age. The `excluded` hosts
-/// receive no VM.
+/// receive no VM, and only VMs that are `ready` leave.
 pub fn moves(
     plan: &mut State,
     lost: &[&Host],
     excluded: &BTreeSet<HostId>,
+    ready: impl Fn(&Vm) -> bool,
 ) -> BTreeMap<HostId, FailoverMoves> {
     let off_on = |host: &Host| -> Vec<Vm> {
         let is_there = |vm: &&Vm| plan.may_fail_over(host.meta.id, vm);
         plan.vms_on(host.meta.id)
             .filter(is_there)
-            .filter(|vm| is_fenced(vm, host))
+            .filter(|vm| is_fenced(vm, host) && ready(vm))
             .cloned()
             .collect()
     };
@@ -57,7 +58,9 @@ pub fn moves(
         };
         if tied.len() > 1 {
             handled.extend(tied.iter().filter(|it| restarts(plan, it, host)).map(|it| it.meta.id));
-            moves.extend(joint_moves(plan, &tied, host, excluded));
+            if tied.iter().all(&ready) {
+                moves.extend(joint_moves(plan, &tied, host, excluded));
+            }
         } else {
             moves.extend(move_of(plan, &vm, host, excluded));
         }
@@ -128,8 +131,8 @@ fn restarts(state: &State, vm: &Vm, host: &Host) -> bool {
 /// Whether `vm` has certainly stopped running on the failed `host`.
 ///
 /// This is true if an operator confirmed that the host is off. It is also true if the host had
-/// acknowledged that it must stop the VM when its HA lease expires. The caller must already have
-/// waited for that expiry.
+/// acknowledged that it must stop the VM when its HA lease expires. The caller must know that
+/// the host's site has revoked the lease.
 ///
 /// If the VM's pools fence, it may still run there. The storage then admits only one of the hosts.
 fn is_fenced(vm: &Vm, host: &Host) -> bool {

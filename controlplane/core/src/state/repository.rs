@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::backup::repository::MaintenanceTask;
+use novacron_protocol::wire::site::FailoverDisks;
 use novacron_protocol::{HostId, Millis, Name, ObjectId, Timestamp};
 
 use super::State;
@@ -60,6 +61,13 @@ impl State {
             ids.extend(self.backup_jobs_on(host).map(|backup| backup.spec.repository));
             let restores = self.vms_on(host).filter_map(|vm| vm.status.restore.as_ref());
             ids.extend(restores.map(|restore| restore.repository));
+            let own = self.vms_on(host).filter(|vm| vm.status.host == Some(host));
+            let plans =
+                own.chain(self.sent_standby_vms(host)).filter_map(|vm| vm.status.standby.as_ref());
+            ids.extend(plans.filter_map(|standby| match &standby.plan.disks {
+                FailoverDisks::Backup(restore) => Some(restore.repository),
+                _ => None,
+            }));
             ids.extend(self.scheduled_repositories(host));
         }
         ids.into_iter().filter_map(|id| self.repository(id))

@@ -96,11 +96,16 @@ impl State {
     /// Lists the schedules that `host` runs. They get the part of the message that the VMs leave
     /// free, so that no project can make the host's desired state too large to send.
     pub(crate) fn desired_schedules(&self, host: HostId) -> Vec<DesiredSchedule> {
-        let projects: BTreeSet<&Name> = self.vms_on(host).map(|vm| &vm.meta.project).collect();
+        if self.resources.schedules.is_empty() {
+            return Vec::new();
+        }
+        let vms = self.served_vms(host);
+        let projects: BTreeSet<&Name> = vms.iter().map(|vm| &vm.meta.project).collect();
         let used: u64 = self.vms_on(host).map(|vm| vm.status.entry_bytes.0).sum();
-        let mut free = DESIRED_BYTES_MAX.0.saturating_sub(used + self.network_bytes(host).0);
+        let used = used + self.network_bytes(host).0 + self.site_bytes(host).0;
+        let mut free = DESIRED_BYTES_MAX.0.saturating_sub(used);
         (projects.into_iter().flat_map(|project| self.resources.schedules.with_key(project)))
-            .filter_map(|schedule| self.desired_schedule(schedule, host))
+            .filter_map(|schedule| self.desired_schedule(schedule, host, &vms))
             .filter(|desired| {
                 let rest = free.checked_sub(tagged::encoded_len(desired) as u64);
                 free = rest.unwrap_or(free);
@@ -121,13 +126,14 @@ impl State {
         let (bytes_max, mut oversized) = (bytes_max.sum::<usize>() as u64, BTreeMap::new());
         for host in self.hosts().take_while(|_| bytes_max > 0) {
             let id = host.meta.id;
-            let used = self.usage_of(id).desired_set_bytes + self.network_bytes(id);
+            let used =
+                self.usage_of(id).desired_set_bytes + self.network_bytes(id) + self.site_bytes(id);
             if used.0 + bytes_max <= DESIRED_BYTES_MAX.0 {
                 continue;
             }
             let sent = BTreeSet::from_iter(self.desired_schedules(id).iter().map(|it| it.id));
             for (schedule, _) in on_agents().filter(|(it, _)| !sent.contains(&it.meta.id)) {
-                if self.desired_schedule(schedule, id).is_some() {
+                if self.desired_schedule(schedule, id, &self.served_vms(id)).is_some() {
                     oversized.insert(schedule.meta.id, &host.meta.name);
                 }
             }
@@ -135,11 +141,19 @@ impl State {
         oversized
     }
 
-    fn desired_schedule(&self, schedule: &Schedule, host: HostId) -> Option<DesiredSchedule> {
+    fn desired_schedule(
+        &self,
+        schedule: &Schedule,
+        host: HostId,
+        vms: &[&Vm],
+    ) -> Option<DesiredSchedule> {
         let activity = self.schedule_activity(schedule.meta.id)?;
-        let vms = BTreeMap::from_iter(self.vms_on(host).filter_map(|vm| {
+        let vms = BTreeMap::from_iter(vms.iter().filter_map(|vm| {
             let target = activity.targets.get(&vm.meta.id)?;
-            (target.host == Some(host)).then_some((vm.meta.id, target.since))
+            // The agent runs the job of a standby VM only once it has taken the VM over.
+            [target.host, vm.standby_host()]
+                .contains(&Some(host))
+                .then_some((vm.meta.id, target.since))
         }));
         (!vms.is_empty()).then(|| DesiredSchedule {
             id: schedule.meta.id,

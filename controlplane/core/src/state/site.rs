@@ -1,19 +1,140 @@
-//! Sites: groups of hosts that share a fast network and copy images from each other.
+//! Sites: groups of hosts that share a fast network, copy images from each other, and fail over
+//! among themselves.
 
 use std::net::SocketAddr;
 
+use imbl::OrdSet;
 use novacron_protocol::cluster::upgrade::UpgradeNodeId;
-use novacron_protocol::limits::SITE_PEERS_MAX;
-use novacron_protocol::{HostId, ImageId};
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::limits::{SITE_PEERS_MAX, VMS_PER_HOST_MAX};
+use novacron_protocol::site::register::{Ownership, Register, Voter, VoterId};
+use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL, SiteSpec};
+use novacron_protocol::{Generation, HostId, ImageId, VmId};
 
 use super::State;
-use crate::resources::host::Host;
+use crate::resources::host::{Host, HostKey, HostLocation};
+use crate::resources::site::Site;
 use crate::resources::vm::Vm;
+use crate::store::DEFAULT_PROJECT;
+
+/// The highest epoch that a host may report, which leaves room for the control plane's own.
+const EPOCH_MAX: u64 = 1 << 62;
+
+/// How a reported takeover differs from the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TakeoverNews {
+    /// The VM has the host that the takeover names.
+    Newer,
+    /// The reporter has taken over a VM that the control plane had moved or deleted.
+    Overtaken,
+}
 
 impl State {
+    pub fn sites(&self) -> impl Iterator<Item = &Site> {
+        self.resources.sites.iter()
+    }
+
+    pub fn site(&self, name: &str) -> Option<&Site> {
+        self.resources.sites.by_name(DEFAULT_PROJECT, &name.parse().ok()?)
+    }
+
+    /// The settings of the site `name`, which are the defaults if it has no object.
+    pub fn site_settings(&self, name: &str) -> SiteSpec {
+        self.site(name).map(|site| site.spec.clone()).unwrap_or_default()
+    }
+
+    /// The hosts of the site `name`, which may be the default site, in id order.
+    pub fn hosts_in_site<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Host> + use<'a> {
+        self.hosts_with(&HostKey::Site(HostLocation::hash(name)))
+    }
+
+    pub(crate) fn host_ids_in_site(&self, name: &str) -> OrdSet<HostId> {
+        self.resources.hosts.ids_with_key(&HostKey::Site(HostLocation::hash(name)))
+    }
+
+    /// The hosts that vote on the leases of the site `name`, sorted.
+    pub fn site_voters(&self, name: &str) -> &[HostId] {
+        self.sites.voters.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// The site that `vm` is in, or was in when it lost its host. `None` on a cloud host.
+    pub fn site_of<'a>(&'a self, vm: &'a Vm) -> Option<&'a str> {
+        match self.host_of(vm) {
+            Some(host) => host.cloud().is_none().then(|| host.site_name()),
+            None => vm.status.former_site.as_deref(),
+        }
+    }
+
+    /// The control plane as a voter. A restore loses votes, and so makes it another one.
+    pub fn witness(&self) -> Voter {
+        Voter { id: VoterId::Witness, installation: self.last_restore.map_or(0, |it| it.at.0) }
+    }
+
+    /// The control plane's copy of the register of `host`.
+    pub fn witness_register(&self, host: HostId) -> Option<&Register> {
+        self.sites.registers.get(&host).map(AsRef::as_ref)
+    }
+
+    /// Whether the leader acknowledges a heartbeat of `host`, which has the desired set `generation`.
+    /// The host then counts on the control plane as its witness, and to know of any takeover.
+    pub fn acknowledges(&self, host: &Host, generation: Generation) -> bool {
+        generation >= host.status.fence && !host.status.needs_resync && self.recovery_mode.is_none()
+    }
+
+    /// Whether `host` may propose or report a change to the lease of `holder`.
+    pub fn may_speak_of(&self, host: HostId, holder: HostId) -> bool {
+        let site = self.host(host).and_then(|host| host.status.site.as_ref());
+        self.host(holder).is_some() && site.is_some_and(|site| host == holder || site.knows(holder))
+    }
+
+    /// Finds a connected host that has `host` as a voter and gets answers from it.
+    pub fn answering_peer(&self, host: HostId) -> Option<&Host> {
+        self.hosts_with(&HostKey::Voter(host))
+            .find(|peer| peer.is_connected() && !peer.status.lease.unreachable.contains(&host))
+    }
+
+    /// The former standby host of `vm`, until it has confirmed that it will not take the VM over.
+    pub(crate) fn uninformed_standby(&self, vm: &Vm) -> Option<&Host> {
+        let (host, generation) = vm.status.former_standby?;
+        self.host(host).filter(|it| {
+            it.status.accepted < generation && it.status.connectivity != Connectivity::Down
+        })
+    }
+
+    /// Compares a takeover of `vm` that `reporter` tells of with the state. `None` if it is known,
+    /// if the reporter has no say in it, or if the hosts have yet to be compared after a restore.
+    pub(crate) fn takeover_news(
+        &self,
+        reporter: HostId,
+        vm: VmId,
+        taken: &Ownership,
+    ) -> Option<TakeoverNews> {
+        let is_resynced = |id| self.host(id).filter(|host| !host.status.needs_resync);
+        let host = is_resynced(reporter).filter(|_| self.recovery_mode.is_none())?;
+        if taken.takeover.is_none() || taken.epoch > EPOCH_MAX || taken.host == taken.standby {
+            return None;
+        }
+        let known = self.vm(vm);
+        let owner = known.and_then(|vm| self.host_of(vm));
+        let is_between = owner.is_some_and(|owner| {
+            let is_near = |id| self.host(id).is_some_and(|it| it.is_in_site(owner.site_name()));
+            [taken.host, taken.standby].contains(&owner.meta.id)
+                && is_near(reporter)
+                && is_near(taken.host)
+        });
+        if is_between && known.is_some_and(|vm| vm.status.epoch < taken.epoch) {
+            return is_resynced(taken.host).map(|_| TakeoverNews::Newer);
+        }
+        let is_settled = taken.host != reporter
+            || known.is_some_and(|vm| vm.hosts().any(|own| own == reporter))
+            || host.leftover(vm).is_some_and(|left| left.epoch >= taken.epoch)
+            || host.status.leftovers.len() >= VMS_PER_HOST_MAX;
+        (!is_settled).then_some(TakeoverNews::Overtaken)
+    }
+
     /// Lists the hosts of `site` from the label index.
     pub fn site_hosts(&self, site: &str) -> impl Iterator<Item = HostId> {
-        self.resources.hosts.ids_with_label("site", site).into_iter()
+        self.resources.hosts.ids_with_label(SITE_LABEL, site).into_iter()
     }
 
     /// Lists the other connected hosts in the site of `host` that have a VM with `image`. Hosts
@@ -55,7 +176,17 @@ impl State {
 impl Host {
     /// Returns the host's site, which is its label `site`.
     pub fn site(&self) -> Option<&str> {
-        self.meta.labels.value("site")
+        self.meta.labels.value(SITE_LABEL)
+    }
+
+    /// Like [`Self::site`], but a host without the label is in the default site.
+    pub fn site_name(&self) -> &str {
+        self.site().unwrap_or(DEFAULT_SITE)
+    }
+
+    /// Whether this host is one of [`State::hosts_in_site`].
+    pub fn is_in_site(&self, name: &str) -> bool {
+        self.site_name() == name && self.cloud().is_none()
     }
 
     /// Returns the host's rack within its site, which is its label `rack`.

@@ -111,6 +111,11 @@ impl State {
         self.vm(entry.vm?).or_else(deleted).filter(|vm| vm.meta.project == entry.project)
     }
 
+    /// The last record of a deleted VM that has an entry.
+    pub(crate) fn deleted_vm(&self, id: VmId) -> Option<&Vm> {
+        Some(&self.trash.deleted_vms.get(&id)?.vm)
+    }
+
     /// Returns the id and spec with which the deleted VM of `entry` comes back, and warnings.
     ///
     /// # Errors

@@ -7,27 +7,20 @@ use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Command, Envelope, constraints};
-use novacron_protocol::host::{Connectivity, HostNetworks, HostSummary, HypervisorHealth};
+use novacron_protocol::host::{Connectivity, HostNetworks};
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::{DISKS_MAX, NAME_LEN_MAX, TEXT_LEN_MAX};
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::{HaPolicy, Nic, VmState, lease};
-use novacron_protocol::wire::agent::{Heartbeat, HostReport};
+use novacron_protocol::site::register::{LeaseRecord, LeaseStatus, RecordVersion, Voter, VoterId};
+use novacron_protocol::vm::{HaPolicy, Nic, VmState};
+use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::wire::desired::ObservedVm;
+use novacron_protocol::wire::site::SiteReport;
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, VcpuCount};
 
 use crate::fixture::{self, Fixture, host, vm};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-
-fn heartbeat(sent_s: u64, generation: u64) -> Heartbeat {
-    Heartbeat {
-        sent: Millis(sent_s * 1000),
-        generation: Generation(generation),
-        hypervisor: HypervisorHealth::Ready,
-        summary: HostSummary::default(),
-    }
-}
 
 fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -55,20 +48,19 @@ fn host_disconnects_after_the_timeout_and_reconnects_on_a_heartbeat() {
     lab.add_host(1, 8, 8);
     let mut fleet = FleetController::new(at(100), TIMEOUT);
     assert_eq!(settle(&mut lab, &mut fleet, at(109)), [], "a new leader waits one timeout");
-    assert_eq!(fleet.poll_timeout(&lab.state), Some(at(110)));
+    assert_eq!(fleet.poll_timeout(), Some(at(110)));
     let disconnected = Command::Host(HostCommand::SetConnectivity {
         hosts: vec![(host(1), Connectivity::Disconnected)],
     });
     assert_eq!(settle(&mut lab, &mut fleet, at(110)), [disconnected]);
-    assert_eq!(fleet.poll_timeout(&lab.state), Some(at(100) + lease::EXPIRED_AFTER));
     assert_eq!(settle(&mut lab, &mut fleet, at(130)), []);
-    assert_eq!(fleet.poll_timeout(&lab.state), None);
-    fleet.handle_heartbeat(at(150), host(1), 1, &heartbeat(0, 0));
+    assert_eq!(fleet.poll_timeout(), None);
+    fleet.handle_heartbeat(at(150), host(1));
     let connected = Command::Host(HostCommand::SetConnectivity {
         hosts: vec![(host(1), Connectivity::Connected)],
     });
     assert_eq!(settle(&mut lab, &mut fleet, at(151)), [connected]);
-    assert_eq!(fleet.poll_timeout(&lab.state), Some(at(160)));
+    assert_eq!(fleet.poll_timeout(), Some(at(160)));
 }
 
 #[test]
@@ -76,14 +68,14 @@ fn lost_connectivity_changes_are_proposed_again_for_exactly_the_affected_hosts()
     let mut lab = Fixture::new();
     (1..=3).for_each(|number| _ = lab.add_host(number, 8, 8));
     let mut fleet = FleetController::new(at(0), TIMEOUT);
-    fleet.handle_heartbeat(at(1), host(1), 1, &heartbeat(0, 0));
+    fleet.handle_heartbeat(at(1), host(1));
     assert_eq!(settle(&mut lab, &mut fleet, at(2)), []);
     // Host 9 is not in the cluster.
     for (senders, changed, to) in
         [([2, 9], [1, 3], Connectivity::Disconnected), ([3, 1], [1, 3], Connectivity::Connected)]
     {
         for sender in senders {
-            fleet.handle_heartbeat(at(11), host(sender), 1, &heartbeat(0, 0));
+            fleet.handle_heartbeat(at(11), host(sender));
         }
         let hosts = changed.map(|number| (host(number), to)).into();
         let expected = [Command::Host(HostCommand::SetConnectivity { hosts })];
@@ -97,7 +89,7 @@ fn hosts_of_a_large_fleet_disconnect_only_after_the_reconnection_window() {
     let mut lab = Fixture::new();
     (1..=250).for_each(|number| _ = lab.add_host(number, 8, 8));
     let mut fleet = FleetController::new(at(0), at(1) / 2);
-    fleet.handle_heartbeat(at(0), host(1), 1, &heartbeat(0, 0));
+    fleet.handle_heartbeat(at(0), host(1));
     assert_eq!(settle(&mut lab, &mut fleet, at(1) / 2), []);
     assert_eq!(settle(&mut lab, &mut fleet, at(1)).len(), 1);
 }
@@ -150,8 +142,12 @@ fn a_report_is_proposed_until_the_state_knows_it_and_then_no_more() {
     settle(&mut lab, &mut fleet, at(1));
     let known = lab.state.vm(vm(1)).unwrap();
     let seen = ObservedVm::new(vm(1), known.status.revision, VmState::Running);
-    let report =
-        HostReport { generation: known.status.revision, vms: vec![seen], overrides: Vec::new() };
+    let report = HostReport {
+        generation: known.status.revision,
+        vms: vec![seen],
+        overrides: Vec::new(),
+        site: Default::default(),
+    };
     fleet.handle_report(at(2), host(1), report.clone());
     let lost = fleet.reconcile(at(2), lab.clock(), &lab.state);
     assert_eq!(lost.len(), 1, "the report is proposed");
@@ -172,7 +168,11 @@ fn change_of_has_snapshots_is_proposed() {
     for has_snapshots in [true, false] {
         let seen = ObservedVm::new(vm(1), generation, VmState::Running);
         let vms = vec![ObservedVm { has_snapshots, ..seen }];
-        fleet.handle_report(at(2), host(1), HostReport { generation, vms, overrides: Vec::new() });
+        fleet.handle_report(
+            at(2),
+            host(1),
+            HostReport { generation, vms, overrides: Vec::new(), site: Default::default() },
+        );
         settle(&mut lab, &mut fleet, at(2));
         let known = lab.state.vm(vm(1)).unwrap().status.seen.clone().unwrap();
         assert_eq!(known.has_snapshots, has_snapshots);
@@ -191,7 +191,7 @@ fn report_of_an_unknown_revision_is_not_proposed_forever() {
     fleet.handle_report(
         at(2),
         host(1),
-        HostReport { generation: never, vms, overrides: Vec::new() },
+        HostReport { generation: never, vms, overrides: Vec::new(), site: Default::default() },
     );
     settle(&mut lab, &mut fleet, at(2));
     assert_eq!(lab.state.vm(vm(1)).unwrap().status.seen, None);
@@ -217,7 +217,11 @@ fn largest_reports_fit_into_commands() {
     let vms: Vec<_> = seen.collect();
     assert_eq!(vms.len(), 200);
     let generation = lab.state.host(host(1)).unwrap().status.generation;
-    fleet.handle_report(at(2), host(1), HostReport { generation, vms, overrides: Vec::new() });
+    fleet.handle_report(
+        at(2),
+        host(1),
+        HostReport { generation, vms, overrides: Vec::new(), site: Default::default() },
+    );
     for command in fleet.reconcile(at(2), lab.clock(), &lab.state) {
         Envelope::system(lab.clock(), command).encode().unwrap();
     }
@@ -276,7 +280,7 @@ fn placement_requires_the_bridges_and_networks_of_all_nics() {
 }
 
 #[test]
-fn first_host_to_reconnect_after_a_full_outage_does_not_get_all_vms() {
+fn vms_of_a_silent_host_move_only_once_its_site_has_released_them() {
     let mut lab = Fixture::new();
     for n in 1..=2 {
         lab.add_host(n, 8, 8);
@@ -290,18 +294,40 @@ fn first_host_to_reconnect_after_a_full_outage_does_not_get_all_vms() {
     let (home, vms) = (placed.status.host.unwrap(), vec![running(placed)]);
     let other = if home == host(1) { host(2) } else { host(1) };
     let generation = lab.state.host(home).unwrap().status.generation;
-    fleet.handle_report(at(2), home, HostReport { generation, vms, overrides: Vec::new() });
+    fleet.handle_report(
+        at(2),
+        home,
+        HostReport { generation, vms, overrides: Vec::new(), site: Default::default() },
+    );
     settle(&mut lab, &mut fleet, at(2));
     settle(&mut lab, &mut fleet, at(60));
-    let mut host_at = |second| {
-        fleet.handle_heartbeat(at(second), other, 1, &heartbeat(second, 0));
+    let mut host_at = |second, status: Option<LeaseStatus>| {
+        let voters = [VoterId::Host(host(1)), VoterId::Host(host(2)), VoterId::Witness];
+        let revoked = status.map(|status| LeaseRecord {
+            host: home,
+            version: RecordVersion { incarnation: 1, term: second },
+            voters: voters.map(|id| Voter { id, installation: 0 }).into(),
+            duration: Millis(5_000),
+            status,
+            vms: [].into(),
+        });
+        let site = SiteReport { revoked: revoked.into_iter().collect(), ..SiteReport::default() };
+        let generation = lab.state.host(other).unwrap().status.generation;
+        fleet.handle_report(
+            at(second),
+            other,
+            HostReport { generation, vms: Vec::new(), overrides: Vec::new(), site },
+        );
         settle(&mut lab, &mut fleet, at(second));
-        lab.state.vm(vm(1)).unwrap().status.host
+        (lab.state.vm(vm(1)).unwrap().status.host, fleet.take_release_requests())
     };
-    for second in 60..=80 {
-        assert_eq!(host_at(second), Some(home), "the VM's host may still reconnect");
+    for second in 60..=600 {
+        assert_eq!(host_at(second, None), (Some(home), Vec::new()), "the VM may be running");
     }
-    assert_eq!(host_at(81), Some(other));
+    let (still, requests) = host_at(601, Some(LeaseStatus::Revoked));
+    assert_eq!((still, requests.len(), requests[0].voter), (Some(home), 1, other));
+    assert_eq!(host_at(602, Some(LeaseStatus::Released(Generation(0)))).0, Some(home));
+    assert_eq!(host_at(603, Some(LeaseStatus::Released(requests[0].generation))).0, Some(other));
 }
 
 #[test]

@@ -290,6 +290,7 @@ fn new_token() -> NewToken {
             uses: 3,
             replaces: Some(MemberId(2)),
             host: None,
+            site: None,
         },
     )
 }

@@ -10,7 +10,6 @@ mod fixture;
 mod fleet;
 mod golden;
 mod invariants;
-mod leases;
 mod membership;
 mod migration;
 mod reference;

@@ -10,7 +10,9 @@ pub(crate) mod hosts;
 use std::time::Duration;
 
 use novacron_agent_core::{DomainState, JournalState};
-use novacron_controlplane_core::command::{HostCommand, OperationCommand, VmAction, VmCommand};
+use novacron_controlplane_core::command::{
+    HostCommand, OperationCommand, SiteCommand, VmAction, VmCommand,
+};
 use novacron_controlplane_core::outcome::RejectionCode;
 use novacron_controlplane_core::resources::operation::OperationStatus;
 use novacron_controlplane_core::resources::vm::migration::Phase;
@@ -44,7 +46,7 @@ enum Event {
     PowerCut(usize),
     Pass(u16),
     Write,
-    /// Renews the given host's lease to run HA VMs.
+    /// Delivers the given host's messages about leases.
     Lease(usize),
 }
 
@@ -87,6 +89,10 @@ impl World {
         web.spec.ha = ha;
         lab.apply(VmCommand::Create(web)).unwrap();
         lab.apply(VmCommand::Place { vm: vm(VM), host: host(1) }).unwrap();
+        if ha.fails_over() {
+            let (site, voters) = ("default".to_owned(), vec![host(1), host(2)]);
+            lab.apply(Command::Site(SiteCommand::SetVoters { site, voters })).unwrap();
+        }
         let hosts = Hosts::new(ha == HaPolicy::Recreate);
         let mut world = Self { lab, hosts, operations: 10_000 };
         world.settle();

@@ -47,12 +47,18 @@ impl Updatable for HostSpec {
     type Input = HostInput;
 
     fn to_input(&self) -> HostInput {
-        HostInput { cordon: self.cordon.clone(), taints: self.taints.clone() }
+        HostInput {
+            cordon: self.cordon.clone(),
+            taints: self.taints.clone(),
+            site: self.site.clone(),
+        }
     }
 
     fn update(&mut self, input: HostInput) -> Result<(), ApiError> {
         check_bounds("/spec", &input)?;
         (self.cordon, self.taints) = (input.cordon, input.taints);
+        // A client that does not know of sites must not take the host out of its own.
+        self.site = input.site.or(self.site.take());
         Ok(())
     }
 }
@@ -77,8 +83,8 @@ async fn uncordon(ctx: RequestContext) -> ApiResult {
     respond_with_target::<HostSpec>(&ctx, &change.state)
 }
 
-/// Confirm that an unreachable host is powered off, so that its VMs fail over without waiting for
-/// the lease to expire.
+/// Confirm that an unreachable host is powered off, so that its VMs fail over without a vote of
+/// its site.
 #[utoipa::path(post, path = "/api/v1/hosts/{host}/confirm-down",
     request_body = ConfirmDown,
     responses((status = 200, description = "The host", body = HostView)))]

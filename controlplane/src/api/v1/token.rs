@@ -42,6 +42,7 @@ impl ApiKind for TokenSpec {
             uses_left: token.uses_left(),
             host: token.spec.host,
             replaces: token.spec.replaces,
+            site: token.spec.site.clone(),
             valid: token.uses_left() > 0 && !token.is_expired(api.clock.timestamp()),
         }
     }
@@ -53,10 +54,10 @@ impl ApiKind for TokenSpec {
     responses((status = 201, description = "The token", body = TokenCreated)))]
 async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiResult {
     check(&request)?;
-    let CreateToken { role, ttl_ms, uses, host, replaces } = request;
+    let CreateToken { role, ttl_ms, uses, host, replaces, site } = request;
     let (id, secret) = (TokenId::from_uuid(ctx.new_id()), random::secret());
     let expires_at = ctx.api.clock.timestamp() + ttl_ms;
-    let spec = TokenSpec { role, secret: secret.digest(), expires_at, uses, replaces, host };
+    let spec = TokenSpec { role, secret: secret.digest(), expires_at, uses, replaces, host, site };
     let change = ctx.change(Command::create(Manifest::unnamed(id, spec))).await?;
     if change.outcome != Outcome::Stored(ResourceId::Token(id)) {
         return Err(secret_already_returned("token"));

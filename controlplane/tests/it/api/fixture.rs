@@ -333,6 +333,7 @@ impl TestMember {
                 uses: 1,
                 replaces: None,
                 host: None,
+                site: None,
             },
         )));
         let host = HostId::from_uuid(Uuid::new_v4());

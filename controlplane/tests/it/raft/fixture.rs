@@ -469,6 +469,7 @@ pub(crate) fn create_token(id: MemberId) -> Envelope {
             uses: 1,
             replaces: None,
             host: None,
+            site: None,
         },
     );
     Envelope::system(Timestamp(1), Command::create(token))

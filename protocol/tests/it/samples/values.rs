@@ -257,6 +257,7 @@ pub(super) fn desired_set() -> DesiredSet {
         ports: Vec::new(),
         cluster_move: None,
         claim: None,
+        failover: None,
     };
     DesiredSet { generation: Generation(7), vms: vec![vm], ..DesiredSet::default() }
 }

@@ -39,6 +39,7 @@ fn is_found(bug: InjectedBug, first: u64) -> bool {
         | InjectedBug::OvertakeBackup
         | InjectedBug::KeepFutureTime
         | InjectedBug::TrustFirstHost => Scenario::Data,
+        _ if InjectedBug::IN_LEASE_PROTOCOL.contains(&bug) => Scenario::Site,
         _ => Scenario::Cluster,
     };
     let limits = CaseLimits { length: LENGTH, scenario, clients: None, faults: None };

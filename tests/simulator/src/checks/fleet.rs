@@ -13,7 +13,7 @@ use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::group::InstanceGroupSpec;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::TargetState;
-use novacron_protocol::{LogIndex, MemberId, OperationId};
+use novacron_protocol::{HostId, LogIndex, MemberId, OperationId};
 
 use super::{Invariant, Violation, scheduling};
 
@@ -73,15 +73,19 @@ impl FleetChecks {
         if state.applied() != before.applied().next() {
             return Ok(());
         }
-        scheduling::check_entry(&before, state)?;
         let events =
-            state.events().after(EventScope::Everything, before.applied()).into_iter().flatten();
+            || state.events().after(EventScope::Everything, before.applied()).into_iter().flatten();
+        // The control plane only records a takeover, whose plan may have been older than the state.
+        let is_takeover = events().any(|event| event.message.ends_with("by the host's clock)"));
+        if !is_takeover {
+            scheduling::check_entry(&before, state)?;
+        }
         let places = |kind| matches!(kind, EventKind::VmPlaced | EventKind::VmFailedOver);
-        for event in events {
+        for event in events() {
             self.migrations += u64::from(event.kind == EventKind::VmMigrated);
             let Some(ResourceId::Vm(id)) = event.object else { continue };
             self.failovers += u64::from(event.kind == EventKind::VmFailedOver);
-            if let Some(vm) = state.vm(id).filter(|_| places(event.kind)) {
+            if let Some(vm) = state.vm(id).filter(|_| places(event.kind) && !is_takeover) {
                 check_placement(&before, state.applied(), vm)?;
             }
         }
@@ -91,7 +95,11 @@ impl FleetChecks {
     /// Checks that all operations, such as starting a VM, have finished by the end of the
     /// simulation. An operation may be unfinished only if no host has room for its VM, or if the
     /// VM's host is disconnected.
-    pub(super) fn check_ended(&self, state: &State) -> Result<(), Violation> {
+    pub(super) fn check_ended(
+        &self,
+        state: &State,
+        is_revocable: impl Fn(HostId) -> bool,
+    ) -> Result<(), Violation> {
         if let Some(lost) = self.accepted.iter().find(|id| state.operation(**id).is_none()) {
             let detail = format!("operation {lost} was accepted and is not known");
             return Err(Invariant::OperationsEnd.violated(detail));
@@ -105,7 +113,10 @@ impl FleetChecks {
             let host = vm.status.host.and_then(|id| state.host(id));
             host.filter(|host| host.status.connectivity != Connectivity::Connected)
         };
-        let is_left = |vm: &&Vm| lost(vm).is_some_and(|host| may_fail_over(state, host, vm));
+        let is_left = |vm: &&Vm| {
+            lost(vm)
+                .is_some_and(|host| may_fail_over(state, host, vm) && is_revocable(host.meta.id))
+        };
         if let Some(vm) = state.vms().filter(is_left).find(|vm| could_go(vm)) {
             let detail = format!("{} is still on a host that is gone", vm.meta.name);
             return Err(Invariant::LostHostsAreReplaced.violated(detail));

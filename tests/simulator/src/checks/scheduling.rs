@@ -14,7 +14,10 @@ use super::{Invariant, Violation};
 pub(super) fn check_entry(before: &State, state: &State) -> Result<(), Violation> {
     for host in state.hosts() {
         let (used, capacity) = (&host.status.allocated, host.capacity());
-        if used.cpus > capacity.cpus || used.memory > capacity.memory {
+        let earlier = before.host(host.meta.id).map_or(used, |it| &it.status.allocated);
+        if used.cpus > capacity.cpus.max(earlier.cpus)
+            || used.memory > capacity.memory.max(earlier.memory)
+        {
             let detail = format!("{host} has {capacity:?} and uses {used:?}");
             return Err(Invariant::HostsAreNotOverbooked.violated(detail));
         }

@@ -23,7 +23,6 @@ pub(super) struct FleetWorkload {
     cluster: usize,
     node: usize,
     hosts: usize,
-    has_leases: bool,
     has_rules: bool,
     has_shared_pool: bool,
     created: u32,
@@ -36,13 +35,12 @@ pub(super) struct FleetWorkload {
 
 impl FleetWorkload {
     pub(super) fn new(node: usize, case: &TestCase) -> Self {
-        let (hosts, has_leases, has_rules) = (case.hosts, case.has_leases, case.has_scheduling());
+        let (hosts, has_rules) = (case.hosts, case.has_scheduling());
         let (vms, last, creating, deleting) = (Vec::new(), None, None, None);
         Self {
             cluster: case.cluster,
             node,
             hosts,
-            has_leases,
             has_rules,
             has_shared_pool: case.has_shared_pool,
             created: 0,
@@ -117,7 +115,7 @@ impl FleetWorkload {
         let (cpus, memory) = (VcpuCount(1 + rng.below(2) as u32), 1 + rng.below(2));
         let mut spec = Box::new(VmSpec::new(cpus, ByteCount::gib(memory), bootstrap::image_id()));
         spec.stop_timeout = "10s".parse().expect("a valid duration");
-        if self.has_leases && rng.chance(600) {
+        if rng.chance(600) {
             spec.ha = HaPolicy::Recreate;
             if self.has_shared_pool {
                 let pool = bootstrap::pool().name;

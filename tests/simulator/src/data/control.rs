@@ -8,6 +8,7 @@ use novacron_controlplane_core::command::{
 };
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::schedule;
+use novacron_controlplane_core::controllers::site::ReleaseRequest;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::event::{EventKind, EventScope};
 use novacron_controlplane_core::resources::operation::OperationSubject;
@@ -20,10 +21,10 @@ use novacron_protocol::{MemberId, Term};
 use super::host::{DataHost, Session};
 use super::ledger::{RETENTION, name_of};
 use super::{DataWorld, repository};
-use crate::bootstrap;
 use crate::case::TestCase;
 use crate::checks::Violation;
 use crate::env::clock::Clock;
+use crate::{bootstrap, witness};
 
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
@@ -120,15 +121,6 @@ impl DataWorld {
                 self.serve(node, &mut leader.fleet)?;
             }
         }
-        let leases = leader.fleet.leases();
-        leases.poll_confirmation();
-        for grant in leases.handle_confirmed(&self.control.state) {
-            let node = self.node_of(grant.host);
-            self.hosts[node]
-                .session
-                .iter_mut()
-                .for_each(|it| it.down.push(ToAgent::Lease { sent: grant.sent }));
-        }
         let tick = self.control.state.trash().tick();
         if self.control.state.recovery_mode().is_none()
             && now >= leader.trash_aged_at + Duration::from(tick)
@@ -143,6 +135,9 @@ impl DataWorld {
             leader.proposed.extend(steps.map(|(command, _)| Command::Schedule(command)));
         }
         leader.proposed.extend(leader.fleet.reconcile(now, at, &self.control.state));
+        for ReleaseRequest { voter, host, generation } in leader.fleet.take_release_requests() {
+            self.send_down(self.node_of(voter), Some(ToAgent::Release { host, generation }));
+        }
         self.control.leader = Some(leader);
         Ok(())
     }
@@ -154,11 +149,14 @@ impl DataWorld {
         else {
             return self.connect(node);
         };
+        let mut proposals = Vec::new();
         for message in session.up.drain(..) {
             match message {
                 FromAgent::Heartbeat(beat) => {
-                    fleet.handle_heartbeat(now, host, session.number, &beat);
+                    fleet.handle_heartbeat(now, host);
+                    session.down.extend(witness::acknowledgement(&self.control.state, host, &beat));
                 }
+                FromAgent::Propose(proposal) => proposals.push(proposal),
                 FromAgent::Inventory(inventory) => fleet.handle_inventory(now, host, *inventory),
                 FromAgent::Report(report) => fleet.handle_report(now, host, report),
                 FromAgent::Replicas(replicas) => fleet.handle_replicas(now, host, replicas),
@@ -186,23 +184,23 @@ impl DataWorld {
             backups.jobs.handle_reported(&reports);
             commands.push(Command::Schedule(ScheduleCommand::Report { host, reports }));
         }
-        if status.needs_resync
-            && let Some((set, states)) = machine.core().and_then(|core| core.resync_state())
-        {
-            let (generation, vms) = (set.generation, set.vms.iter().map(|vm| vm.id).collect());
-            commands.extend(
-                [
-                    HostCommand::ResyncVms {
-                        host,
-                        held: set.vms.iter().cloned().zip(states).collect(),
-                    },
-                    HostCommand::resync_replicas(host, &set.replicas),
-                    HostCommand::FinishResync { host, generation, vms },
-                ]
-                .map(Command::from),
-            );
+        if status.needs_resync {
+            commands.extend(machine.resync_commands());
         }
-        commands.into_iter().try_for_each(|command| self.apply(command).map(drop))
+        commands.into_iter().try_for_each(|command| self.apply(command).map(drop))?;
+        for proposal in proposals {
+            let holder = proposal.record.host;
+            if self.apply(witness::vote(host, proposal))? {
+                self.send_down(node, witness::answer(&self.control.state, holder));
+            }
+        }
+        Ok(())
+    }
+
+    fn send_down(&mut self, node: usize, message: Option<ToAgent>) {
+        if let Some(session) = &mut self.hosts[node].session {
+            session.down.extend(message);
+        }
     }
 
     fn connect(&mut self, node: usize) -> Result<(), Violation> {

@@ -1,6 +1,5 @@
 //! Applies the faults of the data scenario.
 
-use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::resources::vm::migration::Phase;
 
 use super::backups::HostBackups;
@@ -83,16 +82,7 @@ impl DataWorld {
     /// Restores the backup that fault `number` has made, if any, on a machine with a right clock.
     fn restore_cluster(&mut self, number: usize) {
         let Some(backup) = self.control.backups.remove(&number) else { return };
-        let at = Clock::new().timestamp(self.now());
-        let (member, admin) =
-            (bootstrap::first_member(backup.first_member_after(at)), bootstrap::admin());
-        match backup.restored(&RestoreParams {
-            at,
-            trusts_clock: false,
-            member,
-            admin,
-            images: [bootstrap::image_id()].into(),
-        }) {
+        match bootstrap::restore(backup, Clock::new().timestamp(self.now())) {
             Ok(state) => {
                 self.control.state = state;
                 self.claims.handle_restored();
@@ -121,7 +111,7 @@ impl DataWorld {
                 FaultKind::HostReinstalled { host },
             ];
             if it.machine.can_start() && !outages.iter().any(|it| active.contains(it)) {
-                it.machine.start(now);
+                it.machine.start(now, it.clock.timestamp(now));
             }
         }
         for kind in &active {

@@ -17,7 +17,7 @@ use crate::bootstrap::{host_id, host_name};
 use crate::checks::{Invariant, Violation};
 use crate::env::clock::Clock;
 use crate::env::rng::SimRng;
-use crate::machine::{AgentWork, Machine};
+use crate::machine::{AgentTurn, Machine};
 
 #[derive(Debug)]
 pub(super) struct DataHost {
@@ -62,16 +62,17 @@ impl DataHost {
         (self.session, self.replication) = Default::default();
     }
 
-    /// Runs the agent's event loop once, and returns the work that it starts.
-    pub(super) fn turn(&mut self, now: Duration) -> Vec<(Duration, AgentWork)> {
+    /// Runs the agent's event loop once, and sends its messages to the leader.
+    pub(super) fn turn(&mut self, now: Duration) -> AgentTurn {
+        self.machine.replicas = self.files.replicas.keys().copied().collect();
         if let Some(listing) = self.files.poll_listing() {
             self.machine.set_trash(listing);
         }
-        let turn = self.machine.turn(now, |_| Some(self.session.as_ref()?.number));
+        let mut turn = self.machine.turn(now, |_| Some(self.session.as_ref()?.number));
         if let Some(session) = &mut self.session {
-            session.up.extend(turn.messages.into_iter().map(|(_, message)| message));
+            session.up.extend(turn.messages.drain(..).map(|(_, message)| message));
         }
-        turn.started
+        turn
     }
 
     fn report_replicas(&mut self) {

@@ -1,6 +1,8 @@
 //! Plans the faults of a simulation run. All faults are generated from the seed in advance, so that
 //! a failing run can be minimized by omitting some without changing the others.
 
+pub mod site;
+
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
@@ -121,6 +123,7 @@ pub enum FaultKind {
     },
     /// The control plane is backed up, and that backup is restored when the fault ends.
     ClusterRestored,
+    Site(site::SiteFault),
 }
 
 impl FaultKind {
@@ -134,6 +137,7 @@ impl FaultKind {
                 | Self::FinalLeaderPartition
                 | Self::HostPartition { .. }
                 | Self::HostPartitionFrom { .. }
+                | Self::Site(site::SiteFault::LinkCut { .. } | site::SiteFault::UplinkCut { .. })
         )
     }
 }
@@ -356,6 +360,7 @@ impl fmt::Display for FaultKind {
             Self::ClusterRestored => {
                 f.write_str("the control plane is backed up, and later restored")
             }
+            Self::Site(fault) => fault.fmt(f),
             Self::HostLost { host } => write!(f, "host {} is permanently lost", host + 1),
         }
     }

@@ -64,18 +64,19 @@ impl Machine {
     }
 
     /// Runs one step of an outgoing migration, and returns the next step with its duration.
-    /// `destination` is `None` if the network separates the two hosts.
+    /// `destination` has the time on its own clock, and is `None` if the network separates the hosts.
     pub fn migrate(
         &mut self,
         now: Duration,
         work: MigrationWork,
-        destination: Option<&mut Self>,
+        destination: Option<(&mut Self, Duration)>,
     ) -> Option<(Duration, AgentWork)> {
         let (vm, is_cold, attempt) = (work.vm, work.is_cold, work.target.attempt);
         let core = &mut self.agent.as_mut()?.core;
         let role = MigrationRole::Source(work.target.clone());
         let is_wanted = core.vm(vm).is_some_and(|(desired, _)| desired.migration_role == role);
-        let destination = destination.and_then(|it| {
+        let peer_now = destination.as_ref().map_or(now, |(_, now)| *now);
+        let destination = destination.and_then(|(it, _)| {
             Some((&mut it.agent.as_mut()?.core, &mut it.hypervisor, it.incarnation))
         });
         let abort = |reason: &str| TaskOutcome::Rejected(reason.to_owned());
@@ -83,7 +84,7 @@ impl Machine {
         let next = |takes, step| Some((takes, AgentWork::Migrate(MigrationWork { step, ..work })));
         let outcome = match (step, destination) {
             (SourceStep::Confirm, Some((peer, ..))) => {
-                peer.handle_handover(now, vm, self.id, attempt);
+                peer.handle_handover(peer_now, vm, self.id, attempt);
                 TaskOutcome::Done
             }
             // The control plane relays the handover.
@@ -93,7 +94,7 @@ impl Machine {
             _ if !is_wanted => abort("the migration was cancelled"),
             (_, None) => abort("the destination is unreachable"),
             (SourceStep::Prepare { tries }, Some((peer, _, destination_incarnation))) => {
-                match peer.handle_prepare_migration(now, vm, self.id, attempt) {
+                match peer.handle_prepare_migration(peer_now, vm, self.id, attempt) {
                     DestinationReadiness::Ready => {
                         let takes = self.rng.duration(PREPARE_POLL..TRANSFER_MAX);
                         return next(takes, SourceStep::Transfer { destination_incarnation });
@@ -106,7 +107,7 @@ impl Machine {
                 if incarnation == destination_incarnation
                     && self.hypervisor.transfer(vm, is_cold, to)
                 {
-                    peer.handle_domain_event(now, vm);
+                    peer.handle_domain_event(peer_now, vm);
                     TaskOutcome::Done
                 } else {
                     abort("the transfer failed")

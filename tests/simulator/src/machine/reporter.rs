@@ -41,6 +41,7 @@ impl Reporter {
         self.next_heartbeat
     }
 
+    /// Adds the `messages` that are due, and returns the index of the leader if it is connected.
     pub(super) fn poll(
         &mut self,
         now: Duration,
@@ -48,7 +49,7 @@ impl Reporter {
         inventory: &HostInventory,
         session: impl Fn(MemberId) -> Option<u64>,
         messages: &mut Vec<(usize, FromAgent)>,
-    ) {
+    ) -> Option<usize> {
         let is_beat = now >= self.next_heartbeat;
         if is_beat {
             self.next_heartbeat = now + HEARTBEAT_INTERVAL;
@@ -56,7 +57,7 @@ impl Reporter {
         let leader = self.leadership.leader();
         let Some((leader, session)) = leader.and_then(|id| Some((id, session(id)?))) else {
             self.last_sent = None;
-            return;
+            return None;
         };
         let to = leader.0 as usize - 1;
         let term = self.leadership.term();
@@ -67,9 +68,8 @@ impl Reporter {
             messages.push((to, FromAgent::Inventory(inventory.clone().into())));
         }
         let version = core.report_version();
-        let report = core
-            .report()
-            .filter(|_| last_sent.and_then(|last_sent| last_sent.version) != Some(version));
+        let is_new = last_sent.and_then(|last_sent| last_sent.version) != Some(version);
+        let report = is_new.then(|| core.report()).flatten();
         let is_sent = report.is_some()
             || last_sent.is_some_and(|last_sent| last_sent.version == Some(version));
         messages.extend(report.map(|report| (to, FromAgent::Report(report))));
@@ -80,5 +80,6 @@ impl Reporter {
             let beat = Heartbeat { sent, generation, hypervisor, summary };
             messages.push((to, FromAgent::Heartbeat(beat)));
         }
+        Some(to)
     }
 }

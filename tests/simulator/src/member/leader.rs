@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
-use novacron_controlplane::raft::{ProposeRejection, RaftHandle, ReadRejection};
+use novacron_controlplane::raft::{ProposeRejection, RaftHandle};
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_controlplane_core::controllers::alert::AlertEvaluator;
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
-use novacron_controlplane_core::controllers::lease::LeaseGrant;
+use novacron_controlplane_core::controllers::site::ReleaseRequest;
 use novacron_controlplane_core::controllers::{rebalance, upgrade};
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::version::Version;
@@ -21,6 +21,7 @@ use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 use super::calls::DriverResponse;
 use super::scheduling::SchedulingControllers;
 use crate::env::release;
+use crate::witness;
 
 /// Time without contact after which the leader considers a node unreachable. This value and the
 /// timings below match the production defaults.
@@ -28,7 +29,8 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 const ALERT_INTERVAL: Duration = Duration::from_secs(15);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+type PendingWrite = DriverResponse<Result<WriteResult, ProposeRejection>>;
 
 /// The controllers and pending proposals of a leader, kept for the duration of one Raft term.
 #[derive(Debug)]
@@ -41,13 +43,14 @@ pub(super) struct LeaderTerm {
     evaluate_alerts_at: Duration,
     /// For each host, the last desired state that was sent, as (session id, version).
     sent_sets: BTreeMap<HostId, (u64, Generation)>,
-    proposals: Vec<DriverResponse<Result<WriteResult, ProposeRejection>>>,
+    proposals: Vec<PendingWrite>,
     /// Deadline for the pending Raft proposals. The leader's control loop waits for them before it
     /// makes new decisions, but only until this time.
     proposal_deadline: Duration,
-    /// The pending ReadIndex request and its deadline. The leader uses the request to confirm its
-    /// leadership before it renews host leases.
-    confirmation: Option<(DriverResponse<Result<LogIndex, ReadRejection>>, Duration)>,
+    /// The heartbeats and proposals that wait for an answer.
+    requests: Vec<(AgentSession, FromAgent)>,
+    /// The votes that wait for their commit, each with the holder of the lease.
+    votes: Vec<(AgentSession, HostId, PendingWrite)>,
     /// Applied Raft index of the cluster state that the leader's control loop last processed.
     acted_on: LogIndex,
     reconcile_at: Duration,
@@ -96,7 +99,8 @@ impl LeaderTerm {
             sent_sets: BTreeMap::new(),
             proposals: Vec::new(),
             proposal_deadline: now,
-            confirmation: None,
+            requests: Vec::new(),
+            votes: Vec::new(),
             acted_on: LogIndex(0),
             reconcile_at: now,
         }
@@ -107,9 +111,12 @@ impl LeaderTerm {
     }
 
     pub(super) fn receive(&mut self, now: Duration, from: AgentSession, message: FromAgent) {
-        let AgentSession { host, session, .. } = from;
+        let host = from.host;
         match message {
-            FromAgent::Heartbeat(beat) => self.fleet.handle_heartbeat(now, host, session, &beat),
+            FromAgent::Heartbeat(_) | FromAgent::Propose(_) => {
+                self.fleet.handle_heartbeat(now, host);
+                self.requests.push((from, message));
+            }
             FromAgent::Inventory(inventory) => self.fleet.handle_inventory(now, host, *inventory),
             FromAgent::Report(report) => self.fleet.handle_report(now, host, report),
             // Telemetry and transport messages are not simulated.
@@ -118,8 +125,8 @@ impl LeaderTerm {
         self.reconcile_at = self.reconcile_at.min(now);
     }
 
-    /// Runs one iteration of the leader's control loop. First renews the hosts' leases to run
-    /// high-availability VMs. Then runs the controllers, such as VM placement, if they are due.
+    /// Runs one iteration of the leader's control loop. First answers the hosts. Then
+    /// runs the controllers, such as VM placement, if they are due.
     pub(super) fn step(
         &mut self,
         now: Duration,
@@ -128,7 +135,7 @@ impl LeaderTerm {
         peers: Peers<'_>,
     ) -> LeaderOutput {
         let mut output = LeaderOutput::default();
-        self.grant_leases(now, handle, peers.hosts, &mut output);
+        self.answer(at, handle, peers.hosts, &mut output);
         self.reconcile(now, at, handle, peers, &mut output);
         output
     }
@@ -156,6 +163,12 @@ impl LeaderTerm {
         handle.step_membership(&state);
         self.autopilot.handle_group(now, &handle.progress().borrow());
         let mut commands = self.fleet.reconcile(now, at, &state);
+        for ReleaseRequest { voter, host, generation } in self.fleet.take_release_requests() {
+            let voter = peers.hosts.iter().find(|it| it.host == voter);
+            output
+                .messages
+                .extend(voter.map(|it| (it.machine, ToAgent::Release { host, generation })));
+        }
         commands.extend(self.autopilot.reconcile(now, at, &state));
         // Stands for an operator who finalizes each upgrade at once.
         let version = upgrade::common_version(&state, |id| peers.members[id.0 as usize - 1]);
@@ -174,56 +187,53 @@ impl LeaderTerm {
                 commands.extend(self.alerts.evaluate(now, at, &state, &rule, &[]));
             }
         }
-        self.propose(at, handle, commands);
+        self.proposals = commands.into_iter().map(|command| propose(at, handle, command)).collect();
         self.proposal_deadline = now + PROPOSAL_TIMEOUT;
-        let next = self.fleet.poll_timeout(&state).unwrap_or(Duration::MAX);
+        let next = self.fleet.poll_timeout().unwrap_or(Duration::MAX);
         self.reconcile_at = next.clamp(now + Duration::from_millis(10), now + RECONCILE_INTERVAL);
         output.wakes_driver = true;
     }
 
-    /// Renews the leases of hosts that sent a heartbeat, once a quorum has confirmed that this
-    /// member is still leader.
-    fn grant_leases(
+    /// Acknowledges heartbeats, and votes as the witness.
+    fn answer(
         &mut self,
-        now: Duration,
+        at: Timestamp,
         handle: &RaftHandle,
         connected: &[AgentSession],
         output: &mut LeaderOutput,
     ) {
-        let leases = self.fleet.leases();
-        if let Some((response, until)) = self.confirmation.take() {
-            let state = handle.state().borrow().clone();
-            match response.poll() {
-                DriverResponse::Ready(Ok(index)) if index <= state.applied() => {
-                    for LeaseGrant { host, session, sent } in leases.handle_confirmed(&state) {
-                        let machine =
-                            connected.iter().find(|it| (it.host, it.session) == (host, session));
-                        let lease = ToAgent::Lease { sent };
-                        output.messages.extend(machine.map(|connected| (connected.machine, lease)));
-                    }
+        let (states, mut answers) = (handle.state(), Vec::new());
+        for (from, holder, write) in std::mem::take(&mut self.votes) {
+            match write.poll() {
+                DriverResponse::Ready(Ok(_)) => {
+                    answers.push((from, witness::answer(&states.borrow(), holder)))
                 }
-                DriverResponse::Ready(Err(_)) => leases.handle_unconfirmed(),
-                _ if now >= until => leases.handle_unconfirmed(),
-                response => self.confirmation = Some((response, until)),
+                DriverResponse::Ready(Err(_)) => {}
+                write => self.votes.push((from, holder, write)),
             }
         }
-        if leases.poll_confirmation() {
-            let handle = handle.clone();
-            let response = DriverResponse::of(async move { handle.read_index().await });
-            self.confirmation = Some((response, now + CONFIRMATION_TIMEOUT));
-            output.wakes_driver = true;
+        for (from, request) in std::mem::take(&mut self.requests) {
+            match request {
+                FromAgent::Heartbeat(beat) => answers
+                    .push((from, witness::acknowledgement(&states.borrow(), from.host, &beat))),
+                FromAgent::Propose(proposal) => {
+                    let holder = proposal.record.host;
+                    self.votes.push((
+                        from,
+                        holder,
+                        propose(at, handle, witness::vote(from.host, proposal)),
+                    ));
+                    output.wakes_driver = true;
+                }
+                _ => {}
+            }
         }
-    }
-
-    fn propose(&mut self, at: Timestamp, handle: &RaftHandle, commands: Vec<Command>) {
-        let proposals = commands.into_iter().map(|command| {
-            let command = release::envelope(at, command)
-                .encode()
-                .expect("controllers bound their command size");
-            let handle = handle.clone();
-            DriverResponse::of(async move { handle.propose(command).await })
+        answers.retain(|(to, _)| {
+            connected.iter().any(|it| it.session == to.session && it.host == to.host)
         });
-        self.proposals = proposals.collect();
+        output
+            .messages
+            .extend(answers.into_iter().filter_map(|(to, answer)| Some((to.machine, answer?))));
     }
 
     /// Sends each connected host its desired state, unless the latest version was already sent on
@@ -246,4 +256,11 @@ impl LeaderTerm {
             }
         }
     }
+}
+
+fn propose(at: Timestamp, handle: &RaftHandle, command: Command) -> PendingWrite {
+    let command =
+        release::envelope(at, command).encode().expect("controllers bound their command size");
+    let handle = handle.clone();
+    DriverResponse::of(async move { handle.propose(command).await })
 }

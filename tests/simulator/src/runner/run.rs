@@ -9,6 +9,7 @@ use crate::case::{Scenario, TestCase};
 use crate::checks::{Invariant, Violation};
 use crate::data::DataWorld;
 use crate::env::trace::TraceLog;
+use crate::site::SiteWorld;
 use crate::world::federation::Federation;
 use crate::world::{RunSummary, World};
 
@@ -43,9 +44,16 @@ pub fn run(case: &TestCase, trace_log: TraceLog) -> Result<RunSummary, Failure> 
             violation,
         });
     }
-    // HA VMs migrate, so the clocks of both clusters must be fit for leases.
-    let has_leases = case.has_leases && case.peer().is_none_or(|peer| peer.has_leases);
-    let create = |case| World::new(TestCase { has_leases, ..case }, trace_log.clone());
+    if case.scenario == Scenario::Site {
+        let mut world = SiteWorld::new(case.clone(), trace_log);
+        let ended = catch_panic(|| world.run());
+        return ended.map_err(|violation| Failure {
+            violation,
+            at: world.now(),
+            trace_log: world.into_trace_log(),
+        });
+    }
+    let create = |case| World::new(case, trace_log.clone());
     let (mut world, mut peer) = (create(case.clone()), case.peer().map(create));
     let ended = catch_panic(|| match &mut peer {
         Some(peer) => Federation::new([&mut world, peer]).run(),

@@ -169,7 +169,9 @@ impl<'a> Federation<'a> {
             self.now >= self.cut_until && is_online(source, from) && is_online(destination, to);
         destination.checks.machines.allow_halts_of(&source.checks.machines);
         let receiver = is_open.then_some(&mut destination.machines[to]);
-        if let Some((takes, work)) = source.machines[from].migrate(self.now, work, receiver) {
+        if let Some((takes, work)) =
+            source.machines[from].migrate(self.now, work, receiver.map(|it| (it, self.now)))
+        {
             let incarnation = source.machines[from].incarnation;
             source
                 .queue

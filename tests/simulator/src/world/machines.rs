@@ -8,6 +8,7 @@ use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 
 use super::{Event, PeerOutput, World};
 use crate::checks::Violation;
+use crate::env::clock::Clock;
 use crate::env::network::Node;
 use crate::env::sessions::{Delivery, SessionKey};
 use crate::machine::{AgentTurn, AgentWork, Hypervisor, MigrationWork};
@@ -16,7 +17,7 @@ use crate::member::AgentSession;
 /// Timeout of a connection attempt.
 const DIAL_MAX: Duration = Duration::from_secs(4);
 /// Interval between checks for an expired host lease. Matches the real fencing daemon.
-const FENCER_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const FENCER_INTERVAL: Duration = Duration::from_millis(100);
 
 impl World {
     pub(super) fn start_agent(&mut self, machine: usize) -> Result<(), Violation> {
@@ -24,7 +25,8 @@ impl World {
             return Ok(());
         }
         self.trace_log.record(self.now, || format!("the agent of host {} starts", machine + 1));
-        self.machines[machine].start(self.now);
+        self.machines[machine].start(self.now, Clock::new().timestamp(self.now));
+        self.agent_started_at = self.now;
         for member in 0..self.members.len() {
             self.schedule_dial((machine, member), 0, Duration::ZERO);
         }
@@ -46,7 +48,7 @@ impl World {
         let session =
             |member: novacron_protocol::MemberId| sessions.number((machine, member.0 as usize - 1));
         let agent = &mut self.machines[machine];
-        let AgentTurn { started, messages, next } = agent.turn(self.now, session);
+        let AgentTurn { started, messages, to_peers, next } = agent.turn(self.now, session);
         let (turn, incarnation, generation) = (agent.turns, agent.incarnation, agent.generation());
         if next < Duration::MAX {
             self.queue.schedule(next.max(self.now), Event::Agent { machine, turn });
@@ -65,6 +67,19 @@ impl World {
         for (member, message) in messages {
             self.send_to_member((machine, member), message);
         }
+        let from = self.machines[machine].id;
+        for (peer, message) in to_peers {
+            let Some(to) = self.machines.iter().position(|it| it.id == peer) else { continue };
+            for delay in
+                self.network.send(Node::Machine(machine), Node::Machine(to)).into_iter().flatten()
+            {
+                let (incarnation, work) =
+                    (self.machines[to].incarnation, AgentWork::Receive(from, message.clone()));
+                self.queue
+                    .schedule(self.now + delay, Event::Done { machine: to, incarnation, work });
+            }
+        }
+        self.observe_vms(machine)?;
         match generation {
             Some(generation) => self.checks.machines.observe_generation(machine, generation),
             None => Ok(()),
@@ -84,7 +99,9 @@ impl World {
         if let AgentWork::Task { vm, task: VmTask::Start } = &work {
             self.claim_disks(machine, *vm)?;
         }
-        self.trace_log.record(self.now, || format!("host {}: {work:?} ends", machine + 1));
+        if !matches!(work, AgentWork::Receive(..)) {
+            self.trace_log.record(self.now, || format!("host {}: {work:?} ends", machine + 1));
+        }
         let follows = match work {
             AgentWork::Migrate(work) if self.machines[machine].incarnation == incarnation => {
                 self.migrate(machine, work)?
@@ -97,7 +114,6 @@ impl World {
         if let Some((takes, work)) = follows {
             self.queue.schedule(self.now + takes, Event::Done { machine, incarnation, work });
         }
-        self.observe_vms(machine)?;
         self.turn_agent(machine)
     }
 
@@ -115,7 +131,7 @@ impl World {
         let is_open = self.network.is_open(Node::Machine(from), Node::Machine(to));
         let [source, destination] =
             self.machines.get_disjoint_mut([from, to]).expect("a migration has two hosts");
-        let follows = source.migrate(self.now, work, is_open.then_some(destination));
+        let follows = source.migrate(self.now, work, is_open.then_some((destination, self.now)));
         self.observe_vms(from)?;
         self.observe_vms(to)?;
         self.turn_agent(to)?;
@@ -226,7 +242,6 @@ impl World {
                 for message in messages {
                     self.machines[machine].receive(self.now, message);
                 }
-                self.observe_vms(machine)?;
                 self.turn_agent(machine)
             }
             _ => Ok(()),

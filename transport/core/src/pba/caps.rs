@@ -53,6 +53,16 @@ pub(super) struct MonthlyVolume {
 const DAY_NAMES: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
 impl BandwidthCaps {
+    /// Returns these caps for a site whose time is `offset_s` ahead of UTC, unless they name an offset.
+    #[must_use]
+    pub fn in_zone(self, offset_s: i32) -> Self {
+        let offset = i16::try_from(offset_s / 60).ok().and_then(UtcOffset::from_minutes);
+        Self {
+            offset: offset.filter(|_| self.offset == UtcOffset::UTC).unwrap_or(self.offset),
+            ..self
+        }
+    }
+
     /// Returns the rate cap at `at`, or `None` if the rate is unlimited.
     pub fn cap_at(&self, at: Timestamp) -> Option<Bitrate> {
         let local = LocalTime::new(at, self.offset);

@@ -1,11 +1,14 @@
 //! Holds the current identity and swaps it on renewal or CA rotation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::clock;
 use novacron_protocol::ClusterId;
+use novacron_protocol::HostId;
 use novacron_protocol::identity::pki::{TrustBundle, TrustStatus};
+use novacron_protocol::wire::hello::Peer;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -23,6 +26,8 @@ pub struct IdentityStore {
     progress: Mutex<RotationProgress>,
     /// The CAs of the other clusters whose nodes this one accepts. They are never saved here.
     pub(crate) foreign: watch::Sender<BTreeMap<ClusterId, TrustBundle>>,
+    /// See [`Self::set_site_peers`].
+    site_peers: Mutex<BTreeSet<HostId>>,
 }
 
 #[derive(Debug)]
@@ -37,7 +42,40 @@ impl IdentityStore {
         let progress =
             Mutex::new(RotationProgress { saved: identity.trust_status(), refused: None });
         let current = watch::Sender::new(Arc::new(identity));
-        Arc::new(Self { current, progress, foreign: watch::Sender::default() })
+        Arc::new(Self {
+            current,
+            progress,
+            foreign: watch::Sender::default(),
+            site_peers: Mutex::default(),
+        })
+    }
+
+    /// Names the hosts whose certificates are accepted outside their period of validity. A site must
+    /// keep working when it cannot renew them for months, or when its hosts boot with a wrong clock.
+    pub fn set_site_peers(&self, hosts: BTreeSet<HostId>) {
+        *self.site_peers.lock() = hosts;
+    }
+
+    /// Whether `certificate` names one of the [site peers](Self::set_site_peers).
+    pub(crate) fn is_site_peer(&self, certificate: &PeerCertificate) -> bool {
+        certificate.cluster == self.current().cluster()
+            && matches!(certificate.peer, Peer::Host(host) if self.site_peers.lock().contains(&host))
+    }
+
+    /// Verifies the certificate of a node of this cluster against the trusted roots.
+    pub(crate) fn verify_peer(
+        &self,
+        leaf: &CertificateDer<'_>,
+        cross_certificates: &[CertificateDer<'_>],
+        role: TlsRole,
+    ) -> Result<PeerCertificate, CertificateError> {
+        let (own, named, now) = (self.current(), PeerCertificate::from_der(leaf)?, clock::now());
+        let at = if self.is_site_peer(&named) {
+            now.min(named.not_after).max(named.not_before)
+        } else {
+            now
+        };
+        trust::verify_at(own.trust(), own.cluster(), leaf, cross_certificates, role, at)
     }
 
     pub fn current(&self) -> Arc<Identity> {

@@ -25,7 +25,7 @@ impl DriftHarness {
     fn new(vm: DesiredVm, seen: (DomainState, ShutoffReason)) -> Self {
         let journal = JournalState { desired: set(1, vec![vm]), ..JournalState::default() };
         let now = Duration::ZERO;
-        let mut harness = Self { host: HostReconciler::new(now, journal), now, tasks: Vec::new() };
+        let mut harness = Self { host: reconciler(now, journal), now, tasks: Vec::new() };
         harness.advance(0).observe(seen);
         harness
     }

@@ -7,8 +7,8 @@ use super::*;
 
 fn running(vm: DesiredVm) -> HostReconciler {
     let journal = JournalState { desired: set(1, vec![vm]), ..JournalState::default() };
-    let mut host = HostReconciler::new(Duration::ZERO, journal);
-    host.handle_lease(Duration::ZERO, Duration::ZERO);
+    let mut host = reconciler(Duration::ZERO, journal);
+    grant(&mut host, Duration::ZERO, Duration::ZERO);
     actions(&mut host);
     host.handle_observed(MS, &[DomainInfo::new(vm_id(1), DomainState::On)]);
     host

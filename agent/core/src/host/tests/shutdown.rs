@@ -10,7 +10,7 @@ fn host_with(states: &[DomainState], edit: impl FnOnce(&mut [DesiredVm])) -> Hos
     let mut vms: Vec<_> = (1..=states.len() as u128).map(desired_vm).collect();
     edit(&mut vms);
     let journal = JournalState { desired: set(1, vms), ..JournalState::default() };
-    let mut host = HostReconciler::new(Duration::ZERO, journal);
+    let mut host = reconciler(Duration::ZERO, journal);
     observe(&mut host, states);
     host
 }

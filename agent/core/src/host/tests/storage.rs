@@ -25,7 +25,7 @@ fn moving(generation: u64, phase: DiskMovePhase) -> DesiredSet {
 }
 
 fn boot(desired: DesiredSet, state: DomainState) -> HostReconciler {
-    let mut host = HostReconciler::new(MS, JournalState { desired, ..JournalState::default() });
+    let mut host = reconciler(MS, JournalState { desired, ..JournalState::default() });
     observe(&mut host, MS, state);
     host
 }
@@ -40,7 +40,7 @@ fn observe(host: &mut HostReconciler, now: Duration, state: DomainState) {
 fn guest_outlives_the_lease_only_if_its_pool_fences() {
     for fences in [true, false] {
         let mut host = boot(ha_vm_in_pool(fences), DomainState::On);
-        host.handle_lease(MS, MS);
+        grant(&mut host, MS, MS);
         host.handle_timeout(LATE);
         assert_eq!(tasks(&mut host).is_empty(), fences);
         assert_eq!(host.protected().next().is_none(), fences);
@@ -52,7 +52,7 @@ fn guest_outlives_the_lease_only_if_its_pool_fences() {
 fn start_on_a_pool_that_fences_needs_the_lease_throughout() {
     let mut host = boot(ha_vm_in_pool(true), DomainState::Off);
     assert_eq!(tasks(&mut host), []);
-    host.handle_lease(MS, MS);
+    grant(&mut host, MS, MS);
     for (step, ends_at) in [("prepare", MS), ("define", MS), ("start", LATE), ("destroy", LATE)] {
         assert_eq!(tasks(&mut host), [(vm_id(1), step)]);
         host.handle_task_done(ends_at, vm_id(1), TaskOutcome::Done);

@@ -291,7 +291,8 @@ impl Transaction<'_> {
     /// A change of any repository can change which one a VM's schedule resolves to.
     fn touch_hosts_with_work(&mut self) {
         let has_work = |id: HostId| {
-            self.vms_on(id).next().is_some() || self.backup_jobs_on(id).next().is_some()
+            self.vms_on(id).chain(self.standby_vms(id)).next().is_some()
+                || self.backup_jobs_on(id).next().is_some()
         };
         for host in self.resources.hosts.ids_where(|host| has_work(host.meta.id)) {
             self.touch_host(host);

@@ -114,7 +114,7 @@ impl State {
         Some(restore)
     }
 
-    fn restore_of_latest(&self, vm: &Vm) -> Option<Box<DesiredRestore>> {
+    pub(crate) fn restore_of_latest(&self, vm: &Vm) -> Option<Box<DesiredRestore>> {
         let backup = self.latest_backup(vm.meta.id)?;
         let id = OperationId::from_uuid(backup.meta.id.as_uuid());
         let mut restore = restore_of(backup, id, RestorePurpose::Recovery);
@@ -425,9 +425,11 @@ impl Transaction<'_> {
         let (vm, restore) =
             self.vm(id).zip(self.active_restore(id)).filter(|_| !self.is_from_0_2)?;
         self.restore_progress(vm)?.error?;
-        // Only the restore of a failover has its backup's id. A user's choice is never replaced.
+        // Only the restore of a failover has one of these ids. A user's choice is never replaced.
+        let is_takeover = restore.id == restore.for_takeover(id, vm.status.epoch).id;
         let damaged = self.source_of(&restore).filter(|it| {
-            it.state() == BackupState::Damaged && it.meta.id.as_uuid() == restore.id.as_uuid()
+            it.state() == BackupState::Damaged
+                && (is_takeover || it.meta.id.as_uuid() == restore.id.as_uuid())
         })?;
         let (damaged, next, vm) = (damaged.to_string(), self.restore_of_latest(vm), vm.to_string());
         if self.return_to_old_copy(id).is_some() {

@@ -21,6 +21,7 @@ use crate::resources::backup::schedule::{
     RunRecord, Schedule, ScheduleActivity, ScheduleSpec, ScheduleTarget,
 };
 use crate::resources::event::EventKind;
+use crate::resources::vm::Vm;
 use crate::store::Manifest;
 
 /// A run that is reported this long before it is due comes from a wrong clock.
@@ -123,7 +124,15 @@ impl Transaction<'_> {
         if old.map(|old| old.host) == new {
             return;
         }
-        let since = self.clock.max(activity.requested_at.unwrap_or_default());
+        // The new host has run the job since it took the VM over.
+        let taken_at = self
+            .taken_over_at
+            .get(&vm)
+            .zip(old)
+            .map(|(at, old)| old.through.max(old.since).max(*at));
+        let since = taken_at.map_or(self.clock, |at| at.min(self.clock));
+        let since = since.max(activity.requested_at.unwrap_or_default());
+        let standby = self.vm(vm).and_then(Vm::standby_host);
         let activity = self.activity_mut(id);
         if let Some(host) = new {
             if let Some(old) = old {
@@ -134,7 +143,7 @@ impl Transaction<'_> {
         } else {
             activity.targets.remove(&vm);
         }
-        for host in old.and_then(|old| old.host).into_iter().chain(new.flatten()) {
+        for host in old.and_then(|old| old.host).into_iter().chain(new.flatten()).chain(standby) {
             self.touch_host(host);
         }
     }
@@ -297,8 +306,9 @@ impl Transaction<'_> {
     }
 
     fn touch_schedule_hosts(&mut self, id: ObjectId) {
-        let targets = self.schedule_activity(id).into_iter().flat_map(|it| it.targets.values());
-        for host in BTreeSet::from_iter(targets.filter_map(|target| target.host)) {
+        let targets = self.schedule_activity(id).into_iter().flat_map(|it| &it.targets);
+        let hosts = targets.flat_map(|(vm, it)| [it.host, self.vm(*vm).and_then(Vm::standby_host)]);
+        for host in BTreeSet::from_iter(hosts.flatten()) {
             self.touch_host(host);
         }
     }

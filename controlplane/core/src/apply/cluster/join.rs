@@ -141,13 +141,16 @@ impl Transaction<'_> {
     }
 
     fn admit_node(&mut self, join: &Redemption) -> ApplyResult {
-        match join.role {
-            JoinRole::Host => match self.rejoining_host(join.token) {
-                Some(host) => self.rejoin_host(join, host),
-                None => self.admit_host(join),
-            },
-            JoinRole::Member => self.admit_member(join),
+        let outcome = match (join.role, self.rejoining_host(join.token)) {
+            (JoinRole::Host, Some(host)) => self.rejoin_host(join, host),
+            (JoinRole::Host, None) => self.admit_host(join),
+            (JoinRole::Member, _) => self.admit_member(join),
+        }?;
+        let site = self.token(join.token).and_then(|token| token.spec.site.clone());
+        if let (Outcome::Host(host), Some(site)) = (&outcome, site) {
+            self.assign_site(*host, Some(site));
         }
+        Ok(outcome)
     }
 
     fn admit_host(&mut self, join: &Redemption) -> ApplyResult {
@@ -177,6 +180,7 @@ impl Transaction<'_> {
         let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| status.key = Some(join.key));
         self.suspect_reinstall(id);
+        self.fence_absent_peers(id);
         // The entry stays until the host is removed, because expired certificates can re-enrol.
         self.rejoined.insert(id, clock);
         self.pki.absent.remove(&id);

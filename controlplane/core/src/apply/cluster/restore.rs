@@ -121,16 +121,15 @@ impl Transaction<'_> {
         {
             self.expire_backup(id, "the cluster was restored");
         }
-        let (lowest, now) = (Generation(self.applied.0), self.clock);
+        let (lowest, now, is_from_0_2) = (Generation(self.applied.0), self.clock, self.is_from_0_2);
         for id in self.resources.hosts.ids() {
             self.update_host(id, |status| {
                 status.needs_resync = true;
                 status.generation = status.generation.next().max(lowest);
                 status.accepted = Generation(0);
-                // A host needs a lease from the control plane to run highly available VMs. Withhold
-                // that lease until the host has received its new desired state. The old desired
-                // state may list VMs that now run on other hosts.
-                status.fence = status.generation;
+                if is_from_0_2 {
+                    status.fence = status.generation;
+                }
                 if status.connectivity == Connectivity::Connected {
                     status.connectivity = Connectivity::Disconnected;
                     status.connectivity_since = now;

@@ -1,5 +1,5 @@
-//! Restarts the VMs of a lost host on other hosts. A host is lost if its lease from the control
-//! plane has expired, or if an operator has confirmed that it is powered off.
+//! Restarts the VMs of a lost host on other hosts. A host is lost if its site has revoked
+//! its lease and released its VMs, or if an operator has confirmed that it is powered off.
 //!
 //! The lost host still has an old copy of each VM, called a leftover. The control plane keeps each
 //! leftover in that host's desired state until the host confirms its removal. If the host comes
@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationRole;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
@@ -46,11 +47,16 @@ impl Transaction<'_> {
         if host.status.generation != generation {
             return Err(conflict!("the failover plan for {host} is outdated"));
         }
+        let is_down = host.status.connectivity == Connectivity::Down;
         self.touch_host(from);
         if !self.is_connected(from) {
             let mut checked = BTreeSet::new();
             for (vm, to) in moves {
                 self.fail_over_vm(*vm, from, *to, moves, &mut checked);
+            }
+            // No lease record shows this failover, so the host's peers must hold it off.
+            if is_down && !self.is_from_0_2 {
+                self.update_host(from, |status| status.fence = status.generation);
             }
         }
         Ok(Outcome::Done)
@@ -127,6 +133,7 @@ impl Transaction<'_> {
                 self.end_operation(lost.id, OperationStatus::Failed { reason });
             }
         }
+        vm.status.former_site = self.site_of(&vm).filter(|_| !self.is_from_0_2).map(Box::from);
         vm.status.host = None;
         vm.status.add_former_host(from);
         // Shared disks follow the VM. The lost host may not have created one that was just attached.
@@ -213,7 +220,7 @@ impl Transaction<'_> {
     /// Tells `host` how to handle its copy of a VM that is no longer assigned to it. If `target` is
     /// `Absent`, the host deletes the copy. If `target` is `Stopped`, the host stops the copy but
     /// keeps its disks.
-    pub(super) fn add_leftover(
+    pub(crate) fn add_leftover(
         &mut self,
         host: HostId,
         mut leftover: DesiredVm,
@@ -229,8 +236,12 @@ impl Transaction<'_> {
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);
         }
+        leftover.failover = None;
+        let is_from_0_2 = self.is_from_0_2;
         self.update_host(host, |status| {
-            status.fence = status.generation;
+            if is_from_0_2 {
+                status.fence = status.generation;
+            }
             status.leftovers.push(DesiredVm { revision: status.generation, ..leftover });
         });
     }

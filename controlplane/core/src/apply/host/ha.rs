@@ -3,7 +3,7 @@
 
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::HaPolicy;
-use novacron_protocol::vm::{DiskRetention, TargetState, lease};
+use novacron_protocol::vm::{DiskRetention, TargetState};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, HostId, Millis, Name, VmId};
 
@@ -18,6 +18,9 @@ use crate::resources::operation::{OperationStatus, OperationSubject};
 use crate::resources::vm::Vm;
 use crate::resources::vm::migration::Phase;
 use crate::resources::vm::replica::format_minute;
+
+/// Time for which a host must be disconnected before it can be removed as lost.
+const LOST_AFTER: Millis = Millis(20_200);
 
 impl Transaction<'_> {
     pub(crate) fn confirm_down(&mut self, id: HostId, vms: FailoverScope) -> ApplyResult {
@@ -36,7 +39,12 @@ impl Transaction<'_> {
             FailoverScope::Protected => "its protected VMs",
             FailoverScope::All => "all its VMs",
         };
-        let message = format!("{host} confirmed down by {}: {which} may fail over", self.actor);
+        let mut message = format!("{host} confirmed down by {}: {which} may fail over", self.actor);
+        if let Some((_, standby)) = self.unreachable_standby(id) {
+            message = format!(
+                "{message} once {standby}, which may have taken some over, is connected or confirmed down"
+            );
+        }
         self.put(host);
         self.emit(EventKind::HostDown, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
@@ -52,9 +60,7 @@ impl Transaction<'_> {
         let host = self.unreachable_host(id)?;
         let name = host.meta.name.clone();
         let is_disconnected = host.status.connectivity == Connectivity::Disconnected;
-        if is_disconnected
-            && clock - host.status.connectivity_since < Millis::from(lease::EXPIRED_AFTER)
-        {
+        if is_disconnected && clock - host.status.connectivity_since < LOST_AFTER {
             return Err(conflict!(
                 "host {name} may still be running VMs; try again in half a minute"
             ));
@@ -65,6 +71,13 @@ impl Transaction<'_> {
             return Err(conflict!(
                 "{vm} was migrating from host {name} to an unreachable host that may be \
                  running it; reconnect one of the two hosts first"
+            ));
+        }
+        if let Some((vm, standby)) = self.unreachable_standby(id) {
+            return Err(conflict!(
+                "{standby} is unreachable and may have taken {vm} over; reconnect it, or run \
+                 `novacron host confirm-down {}` first",
+                standby.meta.name
             ));
         }
         if let Some(vm) = self.vms_on(id).find(|vm| vm.may_be_in_other_cluster()) {
@@ -202,7 +215,7 @@ impl Transaction<'_> {
 
     /// Re-enables automatic VM failover.
     ///
-    /// While failover is disabled, a host that loses contact with the control plane keeps its VMs
+    /// While failover is disabled, a host that loses contact with its site keeps its VMs
     /// running. To avoid running a VM twice, a host's VMs can fail over only after the host has
     /// acknowledged that failover is enabled again.
     pub(crate) fn arm(&mut self) -> ApplyResult {
@@ -219,8 +232,8 @@ impl Transaction<'_> {
     /// Blocks automatic failover of a host's VMs until the host acknowledges its current desired
     /// state.
     ///
-    /// Failover is safe only if the host stops its VMs when it loses contact with the control
-    /// plane. An older desired state may not tell the host to do so.
+    /// Failover is safe only if the host stops its VMs when it loses its lease.
+    /// An older desired state may not tell the host to do so.
     ///
     /// `only` selects one host. `None` selects all hosts.
     pub(crate) fn reset_lease_generations(&mut self, only: Option<HostId>) {
@@ -243,8 +256,22 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         match host.status.connectivity {
             Connectivity::Connected => Err(conflict!("{host} is connected, so it is not down")),
-            _ => Ok(host),
+            _ => match self.answering_peer(id) {
+                Some(peer) => Err(conflict!(
+                    "{host} is not down: it answers {peer}, and has only lost its uplink"
+                )),
+                None => Ok(host),
+            },
         }
+    }
+
+    /// Finds a VM of `host` whose standby host may have taken it over without the leader's knowledge.
+    fn unreachable_standby(&self, host: HostId) -> Option<(&Vm, &Host)> {
+        self.vms_on(host).filter(|vm| vm.status.host == Some(host)).find_map(|vm| {
+            let standby =
+                vm.standby_host().and_then(|id| self.host(id)).or(self.uninformed_standby(vm));
+            Some((vm, standby.filter(|it| it.status.connectivity == Connectivity::Disconnected)?))
+        })
     }
 
     fn bump_all_generations(&mut self) {

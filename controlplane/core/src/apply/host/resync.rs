@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::limits::{HOSTS_MAX, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
 use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
@@ -21,6 +22,7 @@ use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{HostKey, HostSpec, HostStatus};
+use crate::resources::site::Standby;
 use crate::resources::vm::disk_move::DiskMoveQueue;
 use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::preemption::{Preemption, PreemptionPhase};
@@ -31,7 +33,12 @@ use crate::store::{Manifest, default_project, name_with_id_suffix};
 impl Transaction<'_> {
     /// Re-registers a host that joined after the restored backup was taken. The host needs no join
     /// token, because its valid certificate proves that it had joined this cluster.
-    pub(crate) fn adopt_host(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
+    pub(crate) fn adopt_host(
+        &mut self,
+        id: HostId,
+        inventory: &HostInventory,
+        site: Option<&Name>,
+    ) -> ApplyResult {
         if self.last_restore.is_none() || self.revoked.contains_key(&Peer::Host(id)) {
             return Err(conflict!("host {id} does not belong to this cluster"));
         }
@@ -40,11 +47,17 @@ impl Transaction<'_> {
         }
         check_limit(self.resources.hosts.len(), HOSTS_MAX, "hosts")?;
         let name = self.claim_host_name(&inventory.name, id);
-        let mut host = self.new_object(Manifest::new(id, name.clone(), HostSpec::default()));
+        // Only the host's desired state still knows the site that its token gave it.
+        let labelled = inventory.labels.value(SITE_LABEL).unwrap_or(DEFAULT_SITE);
+        let spec = HostSpec {
+            site: site.filter(|it| it.as_str() != labelled).cloned(),
+            ..HostSpec::default()
+        };
+        let mut host = self.new_object(Manifest::new(id, name.clone(), spec));
         host.status = HostStatus {
             connectivity_since: self.clock,
             generation: Generation(self.applied.0),
-            fence: Generation(self.applied.0),
+            fence: Generation(if self.is_from_0_2 { self.applied.0 } else { 0 }),
             // The backup does not contain this host, but another host may already have reported a
             // migration to it. Reserve resources for such incoming VMs.
             allocated: self.usage_of(id),
@@ -483,6 +496,8 @@ impl Transaction<'_> {
                 && held.retention != DiskRetention::Volumes,
             keeps_disks: held.retention == DiskRetention::All,
             trash: held.trash,
+            // The standby host may report later, and may have taken the VM over.
+            standby: held.failover.clone().map(|plan| Standby { plan: *plan, pin: None }.into()),
             ..StoredVmStatus::default()
         };
         if let Some(old) = &before {

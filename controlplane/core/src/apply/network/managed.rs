@@ -10,13 +10,16 @@ use uuid::Uuid;
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
+use crate::constraints::site::{differs_in_site, most_beside};
 use crate::outcome::{ApplyResult, Rejection};
+use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::Host;
 use crate::resources::network::managed::{Network, default_network};
 use crate::resources::vm::Vm;
 use crate::store::Manifest;
+use novacron_protocol::limits::MANAGED_NETWORKS_MAX;
 
 const DEFAULT_NETWORK_ID: ObjectId =
     ObjectId::from_uuid(Uuid::from_u128(0x8000_8000_0000_0000_0100));
@@ -39,7 +42,7 @@ impl Lifecycle for NetworkSpec {
         tx.modify::<Self, _>(new.id, |_, status| status.number = number);
         tx.network_ledger.last_number = number;
         tx.refresh_ports(new.id, orphans);
-        tx.resend_networks(tx.hosts_getting(new.id));
+        tx.resend_desired(tx.hosts_getting(new.id));
         Ok(outcome)
     }
 
@@ -55,14 +58,14 @@ impl Lifecycle for NetworkSpec {
         }
         if old.spec != new.spec {
             hosts.extend(tx.hosts_getting(new.id));
-            tx.resend_networks(hosts);
+            tx.resend_desired(hosts);
         }
         Ok(outcome)
     }
 
     fn delete(tx: &mut Transaction<'_>, network: &Network) -> ApplyResult {
         let id = network.meta.id;
-        tx.resend_networks(tx.hosts_getting(id));
+        tx.resend_desired(tx.hosts_getting(id));
         tx.network_ledger.peers.remove(&id);
         Ok(tx.delete(network))
     }
@@ -77,7 +80,16 @@ impl Transaction<'_> {
         for project in &spec.projects {
             self.require_project(project).map_err(|rejection| rejection.on("projects"))?;
         }
-        for other in self.networks().filter(|other| other.meta.id != new.id) {
+        let others = || self.networks().filter(|other| other.meta.id != new.id);
+        let count = most_beside(&spec.host_selector, others().map(|it| &it.spec.host_selector));
+        check_limit(count, MANAGED_NETWORKS_MAX, "networks that one site can have")?;
+        for other in others() {
+            let selector = &other.spec.host_selector;
+            let differs = |(key, value)| selector.value(key).is_some_and(|it| it != value);
+            let is_elsewhere = differs_in_site(selector, &spec.host_selector);
+            if is_elsewhere && !self.is_from_0_2 {
+                continue;
+            }
             // A host routes all its networks in one table.
             for (at, cidr) in spec.subnets.iter().map(|subnet| subnet.cidr).enumerate() {
                 if let Some(taken) = other.spec.subnets.iter().find(|it| it.cidr.overlaps(cidr)) {
@@ -85,8 +97,6 @@ impl Transaction<'_> {
                     return Err(rejection.on(&format!("subnets/{at}/cidr")));
                 }
             }
-            let selector = &other.spec.host_selector;
-            let differs = |(key, value)| selector.value(key).is_some_and(|it| it != value);
             if spec.host_selector.iter().any(differs) {
                 continue;
             }
@@ -219,7 +229,7 @@ impl Transaction<'_> {
             self.emit(kind, ResourceId::Network(network), message);
         }
         if is_reselected {
-            self.resend_networks([id]);
+            self.resend_desired([id]);
         }
         if has_moved {
             let used = Vec::from_iter(self.networks_used_on(id).map(|it| it.meta.id));

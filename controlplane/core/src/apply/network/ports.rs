@@ -61,7 +61,7 @@ impl Transaction<'_> {
         }
         affected.into_iter().for_each(|network| self.publish_peers(network));
         let hosts = BTreeSet::from_iter(with_new_ports.iter().flat_map(|it| self.hosts_using(*it)));
-        self.resend_networks(hosts);
+        self.resend_desired(hosts);
     }
 
     fn published_vm(&self, id: VmId) -> Option<Arc<PublishedVm>> {
@@ -76,7 +76,7 @@ impl Transaction<'_> {
     }
 
     /// Updates the VXLAN endpoints of network `id`, and tells its hosts if they have changed.
-    pub(super) fn publish_peers(&mut self, id: ObjectId) {
+    pub(crate) fn publish_peers(&mut self, id: ObjectId) {
         if !self.network(id).is_some_and(|network| network.spec.link.is_overlay()) {
             return;
         }
@@ -84,12 +84,12 @@ impl Transaction<'_> {
         let peers = Vec::from_iter(hosts.iter().filter_map(|it| self.host(*it)?.vxlan_endpoint()));
         if self.network_ledger.peers.get(&id) != Some(&peers) {
             self.network_ledger.peers.insert(id, peers);
-            self.resend_networks(hosts);
+            self.resend_desired(hosts);
         }
     }
 
     /// Gives `hosts` a new desired set. Unlike `touch_host`, causes no review of N+1 capacity.
-    pub(super) fn resend_networks(&mut self, hosts: impl IntoIterator<Item = HostId>) {
+    pub(crate) fn resend_desired(&mut self, hosts: impl IntoIterator<Item = HostId>) {
         let index = self.applied;
         for host in hosts {
             self.resources.hosts.modify(host, index, |_, it| it.generation = it.generation.next());

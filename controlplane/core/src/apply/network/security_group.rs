@@ -75,11 +75,11 @@ impl Transaction<'_> {
 
     fn filtering_hosts(&self, project: &Name, selector: &Labels) -> BTreeSet<HostId> {
         let vms = self.vms_selected_by(project, selector);
-        vms.filter(|vm| !vm.status.ports.is_empty()).flat_map(Vm::hosts).collect()
+        vms.filter(|vm| !vm.status.ports.is_empty()).flat_map(Vm::serving_hosts).collect()
     }
 
     fn touch_filtering_hosts(&mut self, project: &Name, selector: &Labels) {
-        self.resend_networks(self.filtering_hosts(project, selector));
+        self.resend_desired(self.filtering_hosts(project, selector));
     }
 
     /// Returns the VMs for a later [`Self::update_security_peers`], if there are security groups.
@@ -104,7 +104,7 @@ impl Transaction<'_> {
             };
             for group in self.resources.security_groups.with_key(project) {
                 if differs(&group.spec.selector) {
-                    hosts.extend(vm.hosts());
+                    hosts.extend(vm.serving_hosts());
                 }
                 if group.spec.peer_selectors().into_iter().any(differs)
                     && seen.insert(group.meta.id)
@@ -113,6 +113,6 @@ impl Transaction<'_> {
                 }
             }
         }
-        self.resend_networks(hosts);
+        self.resend_desired(hosts);
     }
 }

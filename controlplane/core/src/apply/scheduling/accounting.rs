@@ -6,7 +6,7 @@ use std::mem;
 use novacron_protocol::{HostId, VmId};
 
 use crate::apply::transaction::Transaction;
-use crate::command::{Command, HostCommand, VmCommand};
+use crate::command::{Command, HostCommand, SiteCommand, VmCommand};
 use crate::constraints::filter::can_restart;
 use crate::constraints::reserve::StandbySearch;
 use crate::resources::event::EventKind;
@@ -35,6 +35,7 @@ impl Transaction<'_> {
             hosts.into_iter().for_each(|host| self.offer_standby(host, &mut checks));
         }
         match (had_shortage, self.failover_reserve.unreserved_count()) {
+            _ if !self.keeps_reserve() && !self.sites.voters.is_empty() => {}
             (false, count @ 1..) => {
                 let message = format!("N+1 capacity is lost: {count} VM(s) have no standby host");
                 self.emit(EventKind::FailoverCapacityLost, None, message);
@@ -61,6 +62,10 @@ impl Transaction<'_> {
         // New labels can move a host to a group with other prices.
         if let Command::Host(HostCommand::SetInventory { host, .. }) = command {
             vms.extend(self.vms_on(*host).map(|vm| vm.meta.id));
+        }
+        if let Command::Site(SiteCommand::SetVoters { site, .. }) = command {
+            let hosts = self.hosts_in_site(site).map(|host| host.meta.id);
+            vms.extend(hosts.flat_map(|host| self.vms_on(host)).map(|vm| vm.meta.id));
         }
         let kind = match command {
             Command::Create(manifest) | Command::Update { manifest, .. } => manifest.id().kind(),

@@ -128,7 +128,7 @@ impl Transaction<'_> {
         let infeasible = |message| Rejection::new(RejectionCode::Infeasible, message);
         if let Some(id) = to {
             let host = self.resources.hosts.require(id)?;
-            let reasons = constraints::reasons_against_move(self, vm, host);
+            let reasons = constraints::reasons_against_named_move(self, vm, host);
             if reasons.is_empty() {
                 return Ok(id);
             }

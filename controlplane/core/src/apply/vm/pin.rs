@@ -9,6 +9,7 @@ use crate::constraints::{FilterReason, platform};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::host::Host;
 use crate::resources::vm::Vm;
 use crate::resources::vm::admission::VmRequest;
 
@@ -20,14 +21,19 @@ impl Transaction<'_> {
         if vm.status.pin.is_some() && platform::keeps_pin(vm, host) {
             return;
         }
-        let Some(pin) = platform::baseline(self, &vm.spec, host) else { return };
-        // A clone has the devices of its source.
-        let pin = with_hardware_of(vm.source().and_then(|id| self.vm(id)).unwrap_or(vm), pin);
+        let Some(pin) = self.pin_on(vm, host) else { return };
         if let Some(old) = &vm.status.pin {
             let message = format!("{vm} pinned to {pin}, because {host} cannot provide {old}");
             self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
         }
         self.update_vm(id, |status| status.pin = Some(pin));
+    }
+
+    /// Returns a new pin with which `vm` can start on `host`.
+    pub(crate) fn pin_on(&self, vm: &Vm, host: &Host) -> Option<PlatformPin> {
+        // A clone has the devices of its source.
+        let model = vm.source().and_then(|id| self.vm(id)).unwrap_or(vm);
+        Some(with_hardware_of(model, platform::baseline(self, &vm.spec, host)?))
     }
 
     /// Pins a VM to the current baseline of the cluster, from its next start.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use novacron_protocol::limits::{
-    HOSTS_PER_NETWORK_MAX, MANAGED_NETWORKS_MAX, NETWORK_LIST_MAX, PORTS_PER_NETWORK_MAX,
+    HOSTS_PER_NETWORK_MAX, NETWORK_LIST_MAX, PORTS_PER_NETWORK_MAX, SITE_OBJECTS_MAX,
 };
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::network::{
@@ -32,7 +32,7 @@ impl Spec for NetworkSpec {
     type Status = StoredNetworkStatus;
     type Key = ();
     const NOUN: &str = "network";
-    const LIMIT: usize = MANAGED_NETWORKS_MAX;
+    const LIMIT: usize = SITE_OBJECTS_MAX;
     const SINCE: Version = Version::FIRST;
 }
 

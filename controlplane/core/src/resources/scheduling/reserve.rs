@@ -3,6 +3,7 @@
 //! Only one host is assumed to fail at a time. A standby host therefore reserves what its most
 //! demanding source host needs, not the sum over all of them.
 
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use novacron_protocol::{HostId, VmId};
 use serde::{Deserialize, Serialize};
@@ -51,8 +52,17 @@ impl FailoverReserve {
     }
 
     /// Lists the standby hosts with the resources that they keep free.
-    pub(crate) fn hosts(&self) -> impl Iterator<Item = (HostId, &ResourceUsage)> {
+    pub(crate) fn hosts(&self) -> impl Iterator<Item = (HostId, &ResourceUsage)> + Clone {
         self.hosts.iter().map(|(id, host)| (*id, &host.peak))
+    }
+
+    /// Lists the VMs whose reservation differs from that in `earlier`.
+    pub(crate) fn changes_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = VmId> {
+        earlier.vms.diff(&self.vms).map(|item| match item {
+            DiffItem::Add(vm, _)
+            | DiffItem::Remove(vm, _)
+            | DiffItem::Update { new: (vm, _), .. } => *vm,
+        })
     }
 
     pub(crate) fn vms_on(&self, standby: HostId) -> impl Iterator<Item = VmId> {

@@ -55,7 +55,7 @@ pub(super) fn consolidate(
 
 /// An empty host must stay on while it reserves N+1 capacity.
 fn can_switch_off(state: &State, host: HostId) -> bool {
-    state.failover_reserve.count_on(host) == 0
+    !state.keeps_reserve() || state.failover_reserve.count_on(host) == 0
 }
 
 fn empty(

@@ -8,7 +8,7 @@ use novacron_protocol::scheduling::rebalance::{MoveCost, MoveReason, PLAN_MOVES_
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{Bitrate, ByteCount, HostId, HostRef, Millis, Timestamp, VmId, VmRef};
 
-use crate::constraints::filter::{FilterReason, can_restart, reasons_against_move_with};
+use crate::constraints::filter::{FilterReason, can_restart, reasons_against_destination};
 use crate::constraints::rebalance::is_movable;
 use crate::constraints::reserve;
 use crate::constraints::rules::{RuleSet, soft_taints};
@@ -129,14 +129,14 @@ impl<'a> DraftPlan<'a> {
         reason: MoveReason,
     ) -> Result<(MoveCost, MoveBudget), MoveRefusal> {
         let (state, settings) = (&self.state, &self.state.rebalancer.settings);
-        if !settings.across_sites && from.site() != to.site() {
+        if !settings.across_sites && from.site_name() != to.site_name() {
             return Err(MoveRefusal::OtherSite);
         }
         if !is_movable(state, vm, self.inputs.at) {
             return Err(MoveRefusal::Busy);
         }
         let rules = RuleSet::new(state, vm);
-        if let Some(cause) = reasons_against_move_with(state, vm, to, &rules).into_iter().next() {
+        if let Some(cause) = reasons_against_destination(state, vm, to, &rules).into_iter().next() {
             return Err(MoveRefusal::Filter(Box::new(cause)));
         }
         if reason != MoveReason::BrokenRule {

@@ -1,11 +1,13 @@
 //! Queries on managed networks: their hosts, their status, and their part of a desired set.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use novacron_protocol::network::status::{NetworkFailure, NetworkStatus, PortView};
 use novacron_protocol::network::{
     DesiredForward, DesiredNetwork, NetworkHealth, NetworkPort, PortForward, RemotePort,
 };
+use novacron_protocol::site::SITE_LABEL;
 use novacron_protocol::{ByteCount, HostId, ObjectId, VmId};
 use uuid::Uuid;
 
@@ -38,7 +40,7 @@ impl State {
         vms.select(vms.ids_with_key(&VmKey::Network(network)), after)
     }
 
-    /// The hosts that have or are receiving a VM with a port on `network`, in id order.
+    /// The hosts that have, are receiving or may take over a VM with a port on `network`, in id order.
     pub(crate) fn hosts_using(&self, network: ObjectId) -> impl Iterator<Item = HostId> {
         let [first, last] = ID_BOUNDS.map(|id| VmKey::NetworkHost(network, HostId::from_uuid(id)));
         self.resources.vms.keys_in(first..=last).filter_map(|key| match key {
@@ -73,10 +75,11 @@ impl State {
 
     pub(crate) fn desired_networks(&self, host: &Host) -> Vec<DesiredNetwork> {
         let networks = self.networks().filter(|network| self.gets_network(host, network));
-        networks.map(|network| self.desired_network(host, network)).collect()
+        let standby = self.sent_standby_vms(host.meta.id);
+        networks.map(|network| self.desired_network(host, network, &standby)).collect()
     }
 
-    fn desired_network(&self, host: &Host, network: &Network) -> DesiredNetwork {
+    fn desired_network(&self, host: &Host, network: &Network, standby: &[&Vm]) -> DesiredNetwork {
         let (id, spec) = (network.meta.id, &network.spec);
         // The host that cleans up after a migration no longer has the VM's ports.
         let is_local = |vm: &&Vm| {
@@ -99,8 +102,11 @@ impl State {
         for forward in &spec.forwards {
             let PortForward { protocol, host_port, port, .. } = *forward;
             let vm = self.resources.vms.by_name(forward.project.as_str(), &forward.vm);
+            // The agent forwards to a standby VM only once it has taken the VM over.
+            let is_served =
+                |vm: &&Vm| is_local(vm) || standby.iter().any(|it| it.meta.id == vm.meta.id);
             let Some((vm, nic)) =
-                vm.filter(is_local).and_then(|vm| Some((vm, vm.ports_on(id).next()?)))
+                vm.filter(is_served).and_then(|vm| Some((vm, vm.ports_on(id).next()?)))
             else {
                 continue;
             };
@@ -143,7 +149,7 @@ impl State {
         })
     }
 
-    /// Summarises the use and health of `network`. Visits every host.
+    /// Summarises the use and health of `network`. Visits every host of its site, or of all.
     pub fn network_status(&self, network: &Network) -> NetworkStatus {
         let id = network.meta.id;
         let mut status = NetworkStatus {
@@ -152,7 +158,14 @@ impl State {
             subnets: network.spec.subnets.iter().map(|it| self.subnet_usage(network, it)).collect(),
             ..NetworkStatus::default()
         };
-        for host in self.hosts().filter(|it| it.is_connected() && self.gets_network(it, network)) {
+        let hosts = match network.spec.host_selector.value(SITE_LABEL) {
+            Some(site) => {
+                let ids = BTreeSet::from_iter(self.site_hosts(site).chain(self.hosts_using(id)));
+                Vec::from_iter(ids.into_iter().filter_map(|id| self.host(id)))
+            }
+            None => Vec::from_iter(self.hosts()),
+        };
+        for host in hosts.iter().filter(|it| it.is_connected() && self.gets_network(it, network)) {
             match host.network_health(id) {
                 None => status.hosts_pending += 1,
                 Some(NetworkHealth::Ready) => status.hosts_ready += 1,
@@ -170,7 +183,7 @@ impl State {
             }
         }
         let selector = &network.spec.host_selector;
-        if !selector.is_empty() && !self.hosts().any(|host| network.selects(host)) {
+        if !selector.is_empty() && !hosts.iter().any(|host| network.selects(host)) {
             status.warnings.insert(0, format!("no host has the labels {selector}"));
         }
         for PortForward { protocol, host_port, project, vm, .. } in &network.spec.forwards {

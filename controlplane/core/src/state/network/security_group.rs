@@ -91,7 +91,8 @@ impl State {
         if groups.is_empty() {
             return firewall;
         }
-        let vms: Vec<&Vm> = self.vms_on(host).filter(|vm| !vm.status.ports.is_empty()).collect();
+        let vms: Vec<&Vm> =
+            self.served_vms(host).into_iter().filter(|vm| !vm.status.ports.is_empty()).collect();
         let projects: BTreeSet<&Name> = vms.iter().map(|vm| &vm.meta.project).collect();
         for group in projects.into_iter().flat_map(|project| groups.with_key(project)) {
             let (project, spec) = (&group.meta.project, &group.spec);

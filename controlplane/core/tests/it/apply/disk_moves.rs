@@ -54,7 +54,7 @@ fn status(lab: &Fixture) -> String {
 
 pub(super) fn can_fail_over(lab: &Fixture) -> bool {
     let lost = [lab.state.host(host(1)).unwrap()];
-    let moves = failover::moves(&mut lab.state.clone(), &lost, &[host(1)].into());
+    let moves = failover::moves(&mut lab.state.clone(), &lost, &[host(1)].into(), |_| true);
     moves.values().any(|moves| !moves.is_empty())
 }
 

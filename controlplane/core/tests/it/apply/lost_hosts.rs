@@ -114,8 +114,9 @@ fn vm_fails_over_after_losing_both_destination_and_source() {
     lab.apply(HostCommand::ConfirmDown { host: host(1), vms: FailoverScope::All }).unwrap();
 
     let lost = lab.state.host(host(1)).unwrap();
-    let moves =
-        failover::moves(&mut lab.state.clone(), &[lost], &[].into()).remove(&host(1)).unwrap();
+    let moves = failover::moves(&mut lab.state.clone(), &[lost], &[].into(), |_| true)
+        .remove(&host(1))
+        .unwrap();
     lab.apply(HostCommand::FailOver { host: host(1), generation: lost.status.generation, moves })
         .unwrap();
     let known = lab.state.vm(vm(1)).unwrap();

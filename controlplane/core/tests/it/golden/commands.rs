@@ -1,6 +1,6 @@
 //! A sample of each command.
 
-use novacron_controlplane_core::command::TrashCommand;
+use novacron_controlplane_core::command::{SiteCommand, TrashCommand};
 use novacron_protocol::storage::missing::DiskSource;
 
 use super::*;
@@ -127,10 +127,13 @@ samples!(commands: Command {
         operation: operation(2),
         expected: None, auto_converge: false }),
     "record-backup": Command::Cluster(ClusterCommand::RecordBackup) => Command::Cluster(ClusterCommand::RecordBackup),
+    "set-voters": Command::Site(_) => Command::Site(SiteCommand::SetVoters {
+        site: "shop".to_owned(),
+        voters: vec![host(1), host(2)],
+    }),
     "adopt-host": Command::Host(HostCommand::Adopt { .. }) => Command::Host(HostCommand::Adopt {
         host: host(1),
-        inventory: inventory(),
-    }),
+        inventory: inventory(), site: None }),
     "resync-vms": Command::Host(HostCommand::ResyncVms { .. }) => Command::Host(HostCommand::ResyncVms {
         host: host(1),
         held: vec![(held_vm(), VmState::Running)],

@@ -1,17 +1,21 @@
 //! Two hosts with the real agent state machines, and simulated hypervisors for one VM.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use novacron_agent_core::migration::source::{
     MigrationEnd, MigrationMode, MigrationStep, SourceMigration, SourceStatus,
 };
+use novacron_agent_core::site::{HeldLease, SiteOptions};
 use novacron_agent_core::{
     DestinationReadiness, DomainInfo, DomainState, HostAction, HostReconciler, JournalState,
     JournalUpdate, TaskOutcome, VmTask,
 };
 use novacron_protocol::migration::MigrationRole;
-use novacron_protocol::vm::lease::{FENCE_MARGIN, TTL};
+use novacron_protocol::site::register::{Register, Voter, VoterId};
 use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::wire::site::SiteMessage;
+use novacron_protocol::{HostId, Timestamp};
 
 use crate::fixture::{host, vm};
 
@@ -41,8 +45,8 @@ pub(crate) struct Machine {
     polling: bool,
     task: Option<(VmTask, Option<SourceMigration>)>,
     pub(crate) copy: GuestCopy,
-    /// Start time of the latest HA lease granted since the simulated host booted.
-    leased: Option<Duration>,
+    /// Number of times that the agent has started.
+    runs: u64,
 }
 
 /// The hosts with the ids 1 and 2, at the indexes 0 and 1.
@@ -53,11 +57,14 @@ pub(crate) struct Hosts {
     pub(crate) written: u64,
     /// Whether the VM is an HA VM, which may run only while its host holds a lease.
     is_protected: bool,
+    /// The control plane's votes on the leases of the hosts.
+    witness: BTreeMap<HostId, Register>,
 }
 
 impl Hosts {
     pub(crate) fn new(is_protected: bool) -> Self {
-        Self { machines: [machine(), machine()], now: Duration::ZERO, written: 0, is_protected }
+        let (machines, witness) = ([0, 1].map(machine), BTreeMap::new());
+        Self { machines, now: Duration::ZERO, written: 0, is_protected, witness }
     }
 
     pub(crate) fn running(&self) -> [bool; 2] {
@@ -87,7 +94,6 @@ impl Hosts {
 
     /// Power-cycles host `at`, which stops its guest and discards its HA lease.
     pub(crate) fn cut_power(&mut self, at: usize) {
-        self.machines[at].leased = None;
         let copy = &mut self.machines[at].copy;
         (copy.sent, copy.frozen) = (false, false);
         copy.domain = match copy.domain {
@@ -95,7 +101,7 @@ impl Hosts {
             Some(DomainState::Paused) if !copy.complete => None,
             other => other.map(|_| DomainState::Off),
         };
-        self.restart_agent(at);
+        self.start_agent(at, HeldLease::default());
     }
 
     pub(crate) fn pass(&mut self, time: Duration) {
@@ -103,10 +109,25 @@ impl Hosts {
         self.machines.iter_mut().for_each(|it| it.agent.handle_timeout(self.now));
     }
 
+    /// Acknowledges a heartbeat of host `at`, and delivers its messages to the other voters.
     pub(crate) fn lease(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
-        machine.leased = Some(self.now);
-        machine.agent.handle_lease(self.now, self.now);
+        let (now, from) = (self.now, VoterId::Host(id_of(at)));
+        self.machines[at].agent.handle_acknowledged(now, now, Default::default());
+        while let Some((to, message)) = self.machines[at].agent.poll_site_message() {
+            match (to, message) {
+                (VoterId::Witness, SiteMessage::Propose(proposal)) => {
+                    let first = || Register::new(proposal.record.clone());
+                    let register = self.witness.entry(proposal.record.host).or_insert_with(first);
+                    register.vote(Voter { id: to, installation: 0 }, &proposal);
+                    let vote =
+                        SiteMessage::Vote { installation: 0, register: register.clone().into() };
+                    self.machines[at].agent.handle_site_message(now, to, vote);
+                }
+                (_, message) => {
+                    _ = self.machines[1 - at].agent.handle_site_message(now, from, message)
+                }
+            }
+        }
     }
 
     /// Lets a running guest write to its disk.
@@ -121,11 +142,14 @@ impl Hosts {
 
     /// Restarts the agent of host `at` from its on-disk state, dropping its unfinished tasks.
     pub(crate) fn restart_agent(&mut self, at: usize) {
+        self.start_agent(at, self.machines[at].agent.lease());
+    }
+
+    fn start_agent(&mut self, at: usize, inherited: HeldLease) {
         let machine = &mut self.machines[at];
-        machine.agent = HostReconciler::new(self.now, machine.journal.clone());
-        if let Some(leased) = machine.leased {
-            machine.agent.handle_lease(self.now, leased);
-        }
+        machine.runs += 1;
+        let options = SiteOptions { inherited, ..options(at, machine.runs) };
+        machine.agent = HostReconciler::new(self.now, machine.journal.clone(), options);
         (machine.writing, machine.polling, machine.task) = (None, false, None);
     }
 
@@ -137,8 +161,7 @@ impl Hosts {
                     HostAction::WriteJournal(change) => machine.writing = Some(change),
                     HostAction::Observe => machine.polling = true,
                     HostAction::Perform { task, .. } => {
-                        let is_leased =
-                            machine.leased.is_some_and(|at| self.now < at + (TTL - FENCE_MARGIN));
+                        let is_leased = self.now < machine.agent.lease().lease.stop_at();
                         let runs = matches!(task, VmTask::Start | VmTask::Resume);
                         assert!(
                             !runs || is_leased || !self.is_protected,
@@ -335,14 +358,22 @@ impl Hosts {
     }
 }
 
-fn machine() -> Machine {
+fn id_of(at: usize) -> HostId {
+    host(at as u128 + 1)
+}
+
+fn options(at: usize, run: u64) -> SiteOptions {
+    SiteOptions::new(id_of(at), 2 * run + at as u64, Timestamp(0))
+}
+
+fn machine(at: usize) -> Machine {
     Machine {
-        agent: HostReconciler::new(Duration::ZERO, JournalState::default()),
+        agent: HostReconciler::new(Duration::ZERO, JournalState::default(), options(at, 1)),
         journal: JournalState::default(),
         writing: None,
         polling: false,
         task: None,
         copy: GuestCopy::default(),
-        leased: None,
+        runs: 1,
     }
 }

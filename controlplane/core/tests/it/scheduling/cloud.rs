@@ -204,7 +204,7 @@ fn failover_drain_and_spread_ignore_cloud_hosts() {
     assert!(field(lab.apply(down(3))).1.contains("run without the agent"));
     lab.apply(down(1)).unwrap();
     let lost = [lab.state.host(host(1)).unwrap()];
-    let moves = failover::moves(&mut lab.state.clone(), &lost, &BTreeSet::new());
+    let moves = failover::moves(&mut lab.state.clone(), &lost, &BTreeSet::new(), |_| true);
     assert!(moves.values().all(Vec::is_empty), "{moves:?}");
 
     // An empty cloud host must not be the emptiest domain of a hard spread rule.

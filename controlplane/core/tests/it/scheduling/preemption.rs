@@ -196,5 +196,5 @@ fn pending_preemptor_is_examined_again_while_a_key_is_locked() {
     leader.create(9, spec(9, 17));
     leader.settle();
     let next_pass = leader.now + Duration::from_secs(1);
-    assert_eq!(leader.fleet.poll_timeout(&leader.lab.state), Some(next_pass));
+    assert_eq!(leader.fleet.poll_timeout(), Some(next_pass));
 }

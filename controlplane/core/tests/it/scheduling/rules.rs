@@ -258,7 +258,7 @@ fn vms_with_host_affinity_fail_over_together_or_not_at_all() {
     lab.apply(HostCommand::ConfirmDown { host: host(1), vms: FailoverScope::Protected }).unwrap();
     let plan = |excluded: BTreeSet<_>| {
         let lost = [lab.state.host(host(1)).unwrap()];
-        let mut all = failover::moves(&mut lab.state.clone(), &lost, &excluded);
+        let mut all = failover::moves(&mut lab.state.clone(), &lost, &excluded, |_| true);
         all.remove(&host(1)).unwrap_or_default()
     };
     assert!(plan([host(3)].into()).is_empty());

@@ -145,7 +145,17 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "Number of projects whose usage has reached one of their quotas";
     out.gauge("novacron_projects_at_quota", help, state.projects_at_quota())?;
     let help = "HA VMs that have no standby host although N+1 capacity is enabled";
-    out.gauge("novacron_ha_vms_unreserved", help, state.failover_reserve().unreserved_count())?;
+    out.gauge(
+        "novacron_ha_vms_unreserved",
+        help,
+        if state.keeps_reserve() { state.failover_reserve().unreserved_count() } else { 0 },
+    )?;
+    let help = "HA VMs that would not restart by themselves if their host failed now";
+    let unprotected = state.vms().filter(|vm| state.why_unprotected(vm).is_some());
+    out.gauge("novacron_ha_vms_unprotected", help, unprotected.count())?;
+    let help = "Connected hosts that keep their HA VMs off for lack of a lease";
+    let hosts = state.hosts().filter(|host| host.is_connected() && host.status.lease.lacks_lease);
+    out.gauge("novacron_hosts_without_lease", help, hosts.count())?;
     let cost = state.usage_ledger().hourly_cost().micros() as f64 / 1e6;
     out.gauge("novacron_cost_per_hour", "Price of all placed VMs for one hour", cost)?;
     let reserved = state.store::<ReservationSpec>().len();

@@ -1,0 +1,169 @@
+//! The decisions of a host about the leases of its peers: when to revoke one, and what to claim.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::site::lease::{renewal_interval, voter_timeout};
+use novacron_protocol::site::register::{
+    LeaseRecord, LeaseStatus, Ownership, TakeoverCause, Voter,
+};
+use novacron_protocol::wire::site::DesiredSite;
+use novacron_protocol::{HostId, Name, VmId};
+
+use super::SiteMember;
+use super::contact::Deadlines;
+
+/// Why a host does not take over from a peer that is said to be off.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TakeoverRejection {
+    #[error("this host's site has no such host")]
+    UnknownHost,
+    #[error("host {0} is not off: it answers")]
+    Answering(Name),
+    #[error(
+        "the agent has just started, and may yet hear from host {0}; try again in a few seconds"
+    )]
+    TooEarly(Name),
+    #[error("the control plane has moved VMs away from this host; restore the uplink first")]
+    Outdated,
+}
+
+impl SiteMember {
+    /// Takes over from `peer` without a vote, and returns the VMs that this host will start.
+    pub(crate) fn take_over(
+        &mut self,
+        now: Duration,
+        peer: HostId,
+        cause: TakeoverCause,
+    ) -> Result<Vec<VmId>, TakeoverRejection> {
+        let assigned = Arc::clone(&self.assigned);
+        let site = assigned.site.as_deref().ok_or(TakeoverRejection::UnknownHost)?;
+        let name = site.peer(peer).ok_or(TakeoverRejection::UnknownHost)?.name.clone();
+        let own = self.consensus.record(self.options.host).map(|own| own.status);
+        if self.is_answering(now, peer) || self.is_asking(now, site, peer) {
+            return Err(TakeoverRejection::Answering(name));
+        }
+        if now < self.started_at + Duration::from(site.timers.lease) {
+            return Err(TakeoverRejection::TooEarly(name));
+        }
+        if assigned.generation < self.fence || matches!(own, Some(LeaseStatus::Released(_))) {
+            return Err(TakeoverRejection::Outdated);
+        }
+        self.is_dirty |= self.notes.declared_off.insert(peer);
+        self.next_step = Duration::ZERO;
+        // The record shows which VMs the peer had stopped or was moving elsewhere.
+        let record =
+            self.consensus.record(peer).filter(|it| !matches!(it.status, LeaseStatus::Released(_)));
+        let claims = record.map(|record| self.claims(now, record, cause)).unwrap_or_default();
+        self.merge(claims.clone());
+        Ok(claims.into_iter().map(|(vm, _)| vm).collect())
+    }
+
+    /// Proposes what follows from the silence of each peer.
+    pub(super) fn watch_peers(&mut self, time: &mut Deadlines, site: &DesiredSite) {
+        let peers = self.consensus.registers().keys().filter(|it| site.knows(**it));
+        for peer in Vec::from_iter(peers.copied()) {
+            let Some(record) = self.consensus.record(peer) else { continue };
+            match self.next_record(time, site, record) {
+                Some(value) => self.propose(time, site, value),
+                None => self.consensus.withdraw(peer),
+            }
+        }
+        let is_pending = |host: &HostId, generation: &mut _| {
+            let status = self.consensus.record(*host).map(|record| record.status);
+            status.is_some_and(|it| {
+                it != LeaseStatus::Active && it != LeaseStatus::Released(*generation)
+            })
+        };
+        self.releases.retain(is_pending);
+    }
+
+    /// Returns the record with which this host wants to follow `record`.
+    fn next_record(
+        &self,
+        time: &mut Deadlines,
+        site: &DesiredSite,
+        record: &LeaseRecord,
+    ) -> Option<LeaseRecord> {
+        if record.voters.len() == 1 || self.is_asking(time.now, site, record.host) {
+            return None;
+        }
+        let claims = match self.may_start(time.now) && !self.assigned.disarmed {
+            true => self.claims(time.now, record, TakeoverCause::Vote),
+            false => Vec::new(),
+        };
+        let release = self.releases.get(&record.host).copied();
+        let status = match (record.status, release) {
+            (LeaseStatus::Active, _)
+                if self.should_revoke(time, site, record, !claims.is_empty()) =>
+            {
+                LeaseStatus::Revoked
+            }
+            (LeaseStatus::Revoked, _) if !claims.is_empty() => LeaseStatus::Revoked,
+            (LeaseStatus::Revoked, Some(generation)) => LeaseStatus::Released(generation),
+            (LeaseStatus::Released(old), Some(new)) if new > old => LeaseStatus::Released(new),
+            _ => return None,
+        };
+        let mut next = LeaseRecord { status, ..record.successor() };
+        if status == LeaseStatus::Revoked {
+            next.vms.extend(claims);
+        }
+        Some(next)
+    }
+
+    fn should_revoke(
+        &self,
+        time: &mut Deadlines,
+        site: &DesiredSite,
+        record: &LeaseRecord,
+        has_claims: bool,
+    ) -> bool {
+        let (lease, own) = (Duration::from(site.timers.lease), self.consensus.voter());
+        // A standby host goes first, because it revokes and claims with one vote. It collects its
+        // promises early, so that only one round trip remains when the lease expires.
+        let expires_at = self.consensus.revocable_at(record);
+        let mut begin_at = match has_claims {
+            true => expires_at.saturating_sub(voter_timeout(site.timers.lease)),
+            false => expires_at + 2 * renewal_interval(site.timers.lease),
+        };
+        // After a power cut, the hosts of a site take different times to boot.
+        if !self.asked_at.contains_key(&record.host) {
+            begin_at = begin_at.max(self.started_at + Duration::from(site.timers.startup_grace));
+        }
+        // After an outage of the whole network, the peer gets a lease's time to reconnect too.
+        let mut is_steady = |voter: &&Voter| {
+            let answer =
+                self.answers.get(&voter.id).filter(|it| it.installation == voter.installation);
+            let contact = answer.map(|it| it.contact).filter(|it| time.now < it.until);
+            **voter == own || contact.is_some_and(|contact| time.has_passed(contact.since + lease))
+        };
+        let has_majority = record.voters.iter().filter(&mut is_steady).count() >= record.majority();
+        (has_claims || record.voters.contains(&own))
+            && !self.assigned.disarmed
+            && time.has_passed(begin_at)
+            && has_majority
+    }
+
+    /// Lists the VMs that `record` offers to this host and that it could start, as claimed by it.
+    fn claims(
+        &self,
+        now: Duration,
+        record: &LeaseRecord,
+        cause: TakeoverCause,
+    ) -> Vec<(VmId, Ownership)> {
+        let claim = |(id, offer): (&VmId, &Ownership)| {
+            let (known, is_ready) = self.vms.standby.get(id)?;
+            let is_current = (offer.host, offer.standby, offer.epoch)
+                == (known.host, known.standby, known.epoch)
+                && offer.host == record.host
+                && self.notes.takeovers.get(id).is_none_or(|it| it.epoch <= offer.epoch);
+            (*is_ready && is_current).then(|| (*id, offer.claimed(self.timestamp(now), cause)))
+        };
+        record.vms.iter().filter_map(claim).filter(|_| self.stopping.is_none()).collect()
+    }
+
+    /// Whether `peer` is asking for a lease, and so is alive.
+    fn is_asking(&self, now: Duration, site: &DesiredSite, peer: HostId) -> bool {
+        self.asked_at.get(&peer).is_some_and(|at| now < *at + voter_timeout(site.timers.lease))
+    }
+}

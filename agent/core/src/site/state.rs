@@ -1,0 +1,32 @@
+//! What a host stores about its site.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bincode::{Decode, Encode};
+use novacron_protocol::site::register::{Ownership, Register};
+use novacron_protocol::wire::site::SiteEvent;
+use novacron_protocol::{HostId, VmId};
+
+/// The part of the journal that concerns the site.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SiteState {
+    pub registers: BTreeMap<HostId, Register>,
+    pub notes: SiteNotes,
+}
+
+/// The stored facts besides the registers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SiteNotes {
+    /// Identifies this journal as a voter. 0 until the first write.
+    pub(super) installation: u64,
+    /// The takeovers to and from this host that are newer than its desired set.
+    pub(crate) takeovers: BTreeMap<VmId, Ownership>,
+    /// The peers that a person or a BMC has declared off, until they answer again.
+    pub(super) declared_off: BTreeSet<HostId>,
+    /// Whether the journal began with VMs that standby hosts could take from an earlier
+    /// installation of this host, and those hosts have not answered yet.
+    pub(super) has_unverified_vms: bool,
+    /// The events that the control plane has not stored, oldest first.
+    pub(super) events: VecDeque<SiteEvent>,
+    pub(super) last_sequence: u64,
+}

@@ -1,0 +1,38 @@
+//! Stands for the voters of a host in tests that are not about the lease protocol.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::site::register::{
+    LeaseRecord, LeaseStatus, RecordVersion, Register, Voter, VoterId,
+};
+use novacron_protocol::{HostId, Millis, Timestamp};
+
+use super::{SiteMember, SiteOptions, SiteState};
+use crate::vm::testing::vm_id;
+
+fn host(number: u128) -> HostId {
+    HostId::from_uuid(vm_id(number).as_uuid())
+}
+
+/// Returns the state of a host that needs a grant from another host for a lease of 20 s.
+pub(crate) fn with_voters() -> (Arc<SiteState>, SiteOptions) {
+    let record = LeaseRecord {
+        host: host(1),
+        version: RecordVersion::default(),
+        voters: [1, 2, 3].map(|it| Voter { id: VoterId::Host(host(it)), installation: 1 }).into(),
+        duration: Millis(20_000),
+        status: LeaseStatus::Active,
+        vms: [].into(),
+    };
+    let state =
+        SiteState { registers: [(host(1), Register::new(record))].into(), ..SiteState::default() };
+    (Arc::new(state), SiteOptions::new(host(1), 1, Timestamp(0)))
+}
+
+impl SiteMember {
+    /// Grants the request that this host `sent` at that time.
+    pub(crate) fn grant(&mut self, sent: Duration) {
+        self.consensus.handle_granted(host(2), 1, sent);
+    }
+}

@@ -1,0 +1,135 @@
+//! Keeps this host ready to take over the VMs of other hosts, by downloading their images in advance.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::VmId;
+use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
+use novacron_protocol::storage::image::ImageBoot;
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVersion, DesiredVm};
+use novacron_protocol::wire::site::FailoverDisks;
+use tokio::sync::watch;
+
+use crate::control::uplink::MemberBlobs;
+use crate::replication::ReplicaTimes;
+use crate::storage::images::ImageStore;
+use crate::watched;
+
+/// Delay before a failed download is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Tracks which standby VMs this host could start.
+#[derive(Debug)]
+pub(super) struct StandbyStock {
+    wanted_tx: watch::Sender<Vec<ImageBoot>>,
+    /// The wanted images that are complete. `None` if guests need no images.
+    present_rx: Option<watch::Receiver<Vec<ImageBoot>>>,
+    replicas_rx: watch::Receiver<ReplicaTimes>,
+    /// The version of the desired set and the state of the uplink at the last call to `sync`.
+    synced: Option<(DesiredVersion, bool)>,
+}
+
+impl StandbyStock {
+    pub(super) fn start(
+        images: Option<(Arc<ImageStore>, MemberBlobs)>,
+        replicas_rx: watch::Receiver<ReplicaTimes>,
+    ) -> Self {
+        let wanted_tx = watch::Sender::default();
+        let present_rx = images.map(|(images, blobs)| {
+            let (present_tx, present_rx) = watch::channel(Vec::new());
+            tokio::spawn(download(images, blobs, wanted_tx.subscribe(), present_tx));
+            present_rx
+        });
+        Self { wanted_tx, present_rx, replicas_rx, synced: None }
+    }
+
+    /// Returns the standby VMs of `set` that could start here, if they may have changed.
+    pub(super) fn sync(&mut self, set: &DesiredSet, has_uplink: bool) -> Option<BTreeSet<VmId>> {
+        let is_new =
+            self.synced.replace((set.version(), has_uplink)) != Some((set.version(), has_uplink));
+        if is_new {
+            let mut wanted: Vec<ImageBoot> = Vec::new();
+            for boot in set.standby.iter().flat_map(DesiredVm::images) {
+                wanted.extend((!wanted.contains(boot)).then(|| boot.clone()));
+            }
+            watched::publish(&self.wanted_tx, wanted);
+        }
+        let has_downloaded =
+            self.present_rx.as_ref().is_some_and(|it| it.has_changed().unwrap_or(false));
+        if !is_new && !has_downloaded && !self.replicas_rx.has_changed().unwrap_or(false) {
+            return None;
+        }
+        let present = self.present_rx.as_mut().map(watch::Receiver::borrow_and_update);
+        let replicas = self.replicas_rx.borrow_and_update();
+        let has_disks = |vm: &DesiredVm| match vm.failover.as_ref().map(|plan| &plan.disks) {
+            Some(FailoverDisks::Replica) => {
+                present.is_none() || replicas.get(&vm.id).is_some_and(Option::is_some)
+            }
+            Some(FailoverDisks::Backup(restore)) => set
+                .repositories
+                .iter()
+                .any(|it| it.id == restore.repository && (has_uplink || is_local(it))),
+            Some(FailoverDisks::Shared | FailoverDisks::Fresh) | None => true,
+        };
+        let has_images = |vm: &DesiredVm| {
+            present.as_ref().is_none_or(|it| vm.images().all(|boot| it.contains(boot)))
+        };
+        Some(
+            set.standby
+                .iter()
+                .filter(|vm| has_disks(vm) && has_images(vm))
+                .map(|vm| vm.id)
+                .collect(),
+        )
+    }
+
+    /// Completes when a download has ended.
+    pub(super) async fn changed(&self) {
+        let Some(mut present_rx) = self.present_rx.clone() else {
+            return std::future::pending().await;
+        };
+        if present_rx.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Whether a restore from `repository` works without the uplink.
+fn is_local(repository: &RepositoryAccess) -> bool {
+    repository.is_in_site || !matches!(repository.location, RepositoryLocation::S3 { .. })
+}
+
+async fn download(
+    images: Arc<ImageStore>,
+    blobs: MemberBlobs,
+    mut wanted_rx: watch::Receiver<Vec<ImageBoot>>,
+    present_tx: watch::Sender<Vec<ImageBoot>>,
+) {
+    loop {
+        let wanted = wanted_rx.borrow_and_update().clone();
+        // A slow download must not hide the images that are there.
+        let (mut present, missing): (Vec<_>, Vec<_>) =
+            wanted.into_iter().partition(|it| images.is_complete(it));
+        watched::publish(&present_tx, present.clone());
+        let fetch = async {
+            for boot in missing {
+                match Box::pin(images.ensure(&boot, &blobs)).await {
+                    Ok(()) => present.push(boot),
+                    Err(error) => {
+                        tracing::debug!(image = %boot.image, %error, "cannot download the image of a standby VM");
+                        return tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                }
+                watched::publish(&present_tx, present.clone());
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = fetch => {}
+            changed = wanted_rx.changed() => if changed.is_err() {
+                return;
+            },
+        }
+    }
+}

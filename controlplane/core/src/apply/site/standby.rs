@@ -1,0 +1,153 @@
+//! Prepares the failover of each HA VM, so that its site needs no scheduler.
+//!
+//! The [reserve](crate::constraints::reserve) chooses among the connected hosts. A VM keeps a
+//! standby host that cannot be reached, though: that is when the plan is needed.
+
+use std::collections::BTreeSet;
+
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::{HaPolicy, TargetState};
+use novacron_protocol::wire::site::{FailoverDisks, FailoverPlan};
+use novacron_protocol::{HostId, VmId};
+
+use super::SiteInputs;
+use crate::apply::transaction::Transaction;
+use crate::constraints::{colocation, platform};
+use crate::resources::host::Host;
+use crate::resources::site::Standby;
+use crate::resources::vm::Vm;
+use crate::store::ObjectChange;
+
+impl Transaction<'_> {
+    /// Updates the plans that the command may have affected. Returns the hosts whose partners have
+    /// changed.
+    pub(super) fn update_standby_plans(
+        &mut self,
+        before: &SiteInputs,
+        sites: &BTreeSet<String>,
+    ) -> BTreeSet<HostId> {
+        for id in self.vms_to_plan(before, sites) {
+            let Some(vm) = self.vm(id) else { continue };
+            let standby = self.plan_standby(vm).map(Box::new);
+            if standby != vm.status.standby {
+                self.update_vm(id, |status| status.standby = standby);
+            }
+        }
+        let (mut paired, mut resent, mut withdrawn) =
+            (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut networks = BTreeSet::new();
+        for ObjectChange { id, old, new } in self.resources.vms.changes_since(&before.vms) {
+            let [was, is] =
+                [old, new].map(|vm| vm.and_then(|vm| vm.status.host.zip(vm.standby_host())));
+            let pairs = was.into_iter().chain(is);
+            if was != is
+                || old.and_then(Vm::desired_on_standby) != new.and_then(Vm::desired_on_standby)
+            {
+                resent.extend(pairs.clone().map(|(_, standby)| standby));
+            }
+            if old.and_then(|vm| vm.status.standby.as_ref())
+                != new.and_then(|vm| vm.status.standby.as_ref())
+            {
+                resent.extend(new.and_then(|vm| vm.status.host));
+            }
+            if was != is {
+                paired.extend(pairs.flat_map(|(host, standby)| [host, standby]));
+                networks.extend(
+                    new.or(old).into_iter().flat_map(|vm| &vm.status.ports).map(|it| it.network),
+                );
+                let former = was.map(|it| it.1).filter(|it| Some(*it) != is.map(|it| it.1));
+                withdrawn.extend(former.filter(|_| new.is_some()).map(|host| (id, host)));
+            }
+        }
+        self.resend_desired(resent);
+        for (vm, host) in withdrawn {
+            let generation = self.host(host).map(|it| (host, it.status.generation));
+            self.update_vm(vm, |status| status.former_standby = generation);
+        }
+        // A standby host is an endpoint of an overlay already, so that a takeover needs no update.
+        networks.into_iter().for_each(|network| self.publish_peers(network));
+        paired
+    }
+
+    fn vms_to_plan(&self, before: &SiteInputs, sites: &BTreeSet<String>) -> BTreeSet<VmId> {
+        let facts = |host: &Host| {
+            let status = &host.status;
+            let platform = status.inventory.as_ref().and_then(|it| it.platform.clone());
+            (status.connectivity, status.location, status.needs_resync, platform)
+        };
+        let hosts = self.resources.hosts.changes_since(&before.hosts);
+        let hosts = hosts.filter(|it| it.old.map(facts) != it.new.map(facts)).map(|it| it.id);
+        let hosts =
+            hosts.chain(sites.iter().flat_map(|it| self.hosts_in_site(it)).map(|it| it.meta.id));
+        let on_hosts = hosts.flat_map(|host| self.vms_on(host).chain(self.standby_vms(host)));
+        let backups = self.resources.backups.changes_since(&before.backups);
+        let ids = (self.resources.vms.changes_since(&before.vms).map(|it| it.id))
+            .chain(self.failover_reserve.changes_since(&before.reserve))
+            .chain(backups.filter_map(|it| Some(it.new.or(it.old)?.spec.origin.vm)));
+        let mut found = BTreeSet::new();
+        for vm in ids.filter_map(|id| self.vm(id)).chain(on_hosts) {
+            if vm.spec.placement.affinity.is_empty()
+                && !vm.spec.ha.fails_over()
+                && vm.status.standby.is_none()
+            {
+                continue;
+            }
+            if !found.contains(&vm.meta.id) {
+                found.extend(colocation::colocated(self, vm).iter().map(|it| it.meta.id));
+            }
+        }
+        found
+    }
+
+    fn plan_standby(&self, vm: &Vm) -> Option<Standby> {
+        let own = self.host_of(vm)?;
+        if own.status.needs_resync && vm.spec.ha.fails_over() {
+            return vm.status.standby.as_deref().cloned();
+        }
+        let host = self.choose_standby(vm)?;
+        let disks = match vm.spec.ha {
+            _ if vm.spec.replicate.is_some() => FailoverDisks::Replica,
+            HaPolicy::Restore => FailoverDisks::Backup(self.restore_of_latest(vm)?),
+            _ if self.are_disks_shared(vm) => FailoverDisks::Shared,
+            _ => FailoverDisks::Fresh,
+        };
+        // VMs that must share a host leave it together or not at all.
+        let may_leave = |vm: &Vm| {
+            self.choose_standby(vm).is_some_and(|it| it.meta.id == host.meta.id)
+                && self.may_fail_over(own.meta.id, vm)
+                && vm.status.restore.is_none()
+                && !self.awaits_trashed_disks(vm)
+        };
+        let is_armed = colocation::colocated(self, vm).iter().all(may_leave);
+        let pin = vm.status.pin.as_ref().filter(|_| !platform::keeps_pin(vm, host));
+        let pin = pin.and_then(|_| self.pin_on(vm, host));
+        Some(Standby { plan: FailoverPlan { partner: host.meta.id, disks, is_armed }, pin })
+    }
+
+    fn choose_standby(&self, vm: &Vm) -> Option<&Host> {
+        let own = self.host_of(vm)?;
+        // Only the control plane can assign dedicated resources.
+        let is_eligible = vm.spec.ha.fails_over()
+            && vm.spec.dedicated.is_empty()
+            && vm.status.target != TargetState::Absent
+            && own.status.connectivity != Connectivity::Down
+            && self.sites.voters.contains_key(own.site_name());
+        let suits = |host: &&Host| {
+            let replica = vm.status.replicas.complete().or(vm.status.replicas.current());
+            is_eligible
+                && host.is_in_site(own.site_name())
+                && host.status.connectivity != Connectivity::Down
+                && vm.hosts().all(|it| it != host.meta.id)
+                && (vm.spec.replicate.is_none()
+                    || replica.is_some_and(|it| it.host == host.meta.id))
+        };
+        let current = vm.standby_host().and_then(|id| self.host(id)).filter(suits);
+        let reserved = self.failover_reserve.standby_of(vm.meta.id);
+        let reserved = reserved.and_then(|id| self.host(id)).filter(suits);
+        match own.is_connected() {
+            true => reserved.or(current.filter(|it| !it.is_connected() || it.status.needs_resync)),
+            // The VM's host cannot learn of another standby host, and offers the VM only to this one.
+            false => current,
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Tells which failures a site would survive now.
+
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::site::register::VoterId;
+use novacron_protocol::site::status::{
+    HostLossTolerance, LISTED_HOSTS_MAX, SiteHealth, SiteHost, SiteStatus,
+};
+use novacron_protocol::vm::{HaPolicy, TargetState};
+
+use crate::resources::host::Host;
+use crate::resources::vm::Vm;
+use crate::state::State;
+
+impl State {
+    /// Summarises the site `name`. Takes time in proportion to the number of its VMs.
+    pub fn site_status(&self, name: &str) -> SiteStatus {
+        let (mut hosts, mut unprotected_vms, mut tolerance) =
+            (Vec::new(), 0, HostLossTolerance::NoHaVms);
+        for host in self.hosts_in_site(name) {
+            let own =
+                || self.vms_on(host.meta.id).filter(|vm| vm.status.host == Some(host.meta.id));
+            let (mut problem, mut ha_vms) = (self.problem_of(host), 0);
+            for vm in own().filter(|vm| wants_failover(vm)) {
+                let cause = self.why_unprotected(vm);
+                let is_local = vm.standby_host().is_some() && host.lease_voters().count() > 1;
+                tolerance = tolerance.min(match (&cause, is_local) {
+                    (Some(_), _) => HostLossTolerance::No,
+                    (None, false) => HostLossTolerance::WithUplink,
+                    (None, true) => HostLossTolerance::Always,
+                });
+                ha_vms += 1;
+                unprotected_vms += u32::from(cause.is_some());
+                problem =
+                    problem.or(cause.map(|cause| format!("an HA VM is unprotected: {cause}")));
+            }
+            hosts.push(SiteHost {
+                name: host.meta.name.clone(),
+                connectivity: host.status.connectivity,
+                is_voter: self.site_voters(name).contains(&host.meta.id),
+                voters: host
+                    .lease_voters()
+                    .filter_map(|id| Some(self.host(id)?.meta.name.clone()))
+                    .collect(),
+                has_witness: host.status.lease.voters.contains(&VoterId::Witness),
+                vms: own().count() as u32,
+                ha_vms,
+                problem,
+            });
+        }
+        let connected =
+            hosts.iter().filter(|it| it.connectivity == Connectivity::Connected).count() as u32;
+        let health = match (hosts.len(), connected) {
+            (0, _) => SiteHealth::Empty,
+            (_, 0) => SiteHealth::Unreachable,
+            _ if hosts.iter().any(|host| host.problem.is_some()) => SiteHealth::Degraded,
+            _ => SiteHealth::Healthy,
+        };
+        let (vms, ha_vms) =
+            (hosts.iter().map(|it| it.vms).sum(), hosts.iter().map(|it| it.ha_vms).sum());
+        let host_count = hosts.len() as u32;
+        hosts.sort_by(|a, b| (a.problem.is_none(), &a.name).cmp(&(b.problem.is_none(), &b.name)));
+        hosts.truncate(LISTED_HOSTS_MAX);
+        SiteStatus {
+            health,
+            host_count,
+            connected,
+            vms,
+            ha_vms,
+            unprotected_vms,
+            survives_host_loss: tolerance,
+            hosts,
+        }
+    }
+
+    /// Explains why an HA VM would not restart by itself if its host failed now. The text names no VM.
+    pub fn why_unprotected(&self, vm: &Vm) -> Option<String> {
+        let host = self.host_of(vm).filter(|host| wants_failover(vm) && host.cloud().is_none())?;
+        let standby = vm.standby_host().and_then(|id| self.host(id));
+        let needs_witness = host.status.lease.voters.contains(&VoterId::Witness)
+            && host.lease_voters().count() == 1;
+        Some(if self.disarmed.is_some() {
+            "automatic failover is disarmed".to_owned()
+        } else if self.hosts_in_site(host.site_name()).nth(1).is_none() {
+            format!("site {} has no other host", host.site_name())
+        } else if vm.spec.replicate.is_some() && vm.status.replicas.complete().is_none() {
+            "it has no complete replica".to_owned()
+        } else if vm.spec.ha == HaPolicy::Restore && self.latest_backup(vm.meta.id).is_none() {
+            "it has no complete backup".to_owned()
+        } else if standby.is_none() && self.failover_reserve.standby_of(vm.meta.id).is_none() {
+            format!("no other host of site {} could run it", host.site_name())
+        } else if host.status.lease.voters.is_empty() {
+            format!("too few hosts of the site answer {host} to vote on its failure")
+        } else if needs_witness && !host.is_connected() {
+            "a site of two hosts needs the uplink to fail over".to_owned()
+        } else {
+            let standby = standby.filter(|it| it.status.lease.unready.contains(&vm.meta.id))?;
+            format!("its standby {standby} lacks its image or replica, or cannot start VMs")
+        })
+    }
+
+    fn problem_of(&self, host: &Host) -> Option<String> {
+        let lease = &host.status.lease;
+        let silent =
+            lease.unreachable.iter().find_map(|id| self.host(*id).filter(|it| it.is_connected()));
+        match host.status.connectivity {
+            Connectivity::Connected if lease.lacks_lease => {
+                Some("it has no lease, so its HA VMs are off".to_owned())
+            }
+            Connectivity::Connected => silent.map(|peer| format!("it cannot reach {peer}")),
+            Connectivity::Disconnected if self.answering_peer(host.meta.id).is_some() => {
+                Some("it is up, but does not reach the control plane".to_owned())
+            }
+            other => Some(format!("it is {other}")),
+        }
+    }
+}
+
+fn wants_failover(vm: &Vm) -> bool {
+    vm.spec.ha.fails_over() && vm.status.target == TargetState::Running
+}

@@ -1,0 +1,48 @@
+//! Sites, their voters, and the standby hosts of their VMs.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use novacron_protocol::limits::SITES_MAX;
+use novacron_protocol::site::SiteSpec;
+use novacron_protocol::site::register::Register;
+use novacron_protocol::version::Version;
+use novacron_protocol::vm::PlatformPin;
+use novacron_protocol::wire::site::FailoverPlan;
+use novacron_protocol::{HostId, ObjectId};
+use serde::{Deserialize, Serialize};
+
+use crate::store::{Object, Spec};
+
+/// A site's settings. Its hosts are those whose label `site` has its name.
+pub type Site = Object<SiteSpec>;
+
+impl Spec for SiteSpec {
+    type Id = ObjectId;
+    type Status = ();
+    type Key = ();
+    const NOUN: &str = "site";
+    const LIMIT: usize = SITES_MAX;
+    const SINCE: Version = Version::FEDERATION;
+}
+
+/// The control plane's part in the leases of all sites.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteLedger {
+    /// The hosts that vote on leases, sorted, by the name of their site. The default site has an
+    /// entry only once it has had an HA VM, so that other fleets send no messages about leases.
+    pub(crate) voters: OrdMap<String, Vec<HostId>>,
+    /// The control plane's votes as a witness, by the host whose lease they concern.
+    pub(crate) registers: OrdMap<HostId, Arc<Register>>,
+}
+
+/// The host that takes a VM over without the control plane.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standby {
+    /// The plan of the VM's own host, whose `partner` is the standby host.
+    pub plan: FailoverPlan,
+    /// The hardware that the VM gets there, if that host cannot provide the VM's pin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pin: Option<PlatformPin>,
+}
