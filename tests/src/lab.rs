@@ -23,6 +23,7 @@ pub mod agent;
 pub mod binaries;
 pub mod ceph;
 pub mod cli;
+pub mod copies;
 pub mod counter;
 pub mod federation;
 pub mod fleet;
@@ -37,6 +38,7 @@ pub mod network;
 pub mod privilege;
 pub mod process;
 mod reaper;
+pub mod shop;
 pub mod teardown;
 pub mod testing;
 
@@ -90,14 +92,26 @@ impl Lab {
     /// # Errors
     /// If `plan` is invalid or the process does not run as root.
     pub fn lay_out(plan: Plan) -> Result<Self> {
-        Self::lay_out_cluster(plan, "lab", Subnet::default())
+        Self::lay_out_with(plan, Binaries::obtain()?)
     }
 
-    fn lay_out_cluster(plan: Plan, cluster_name: &'static str, subnet: Subnet) -> Result<Self> {
+    /// Like [`Self::lay_out`], with other programs than those of this build.
+    ///
+    /// # Errors
+    /// As for [`Self::lay_out`].
+    pub fn lay_out_with(plan: Plan, binaries: Binaries) -> Result<Self> {
+        Self::lay_out_cluster(plan, binaries, "lab", Subnet::default())
+    }
+
+    fn lay_out_cluster(
+        plan: Plan,
+        binaries: Binaries,
+        cluster_name: &'static str,
+        subnet: Subnet,
+    ) -> Result<Self> {
         ensure!(is_lab_name(&plan.name), "invalid lab name {:?}", plan.name);
         ensure!((1..=MEMBERS_MAX).contains(&plan.members), "1 to {MEMBERS_MAX} members");
         ensure!(plan.hosts <= HOSTS_MAX, "at most {HOSTS_MAX} hosts");
-        let binaries = Binaries::obtain()?;
         let guest = Guest::obtain(&binaries.guest_cache())?;
         teardown::down(&plan.name).context("remove leftovers of an earlier run")?;
         teardown::guard(&plan.name);
@@ -127,6 +141,16 @@ impl Lab {
     /// # Errors
     /// If the lab cannot be created or started.
     pub fn for_test(plan: Plan) -> Result<Self> {
+        let mut lab = Self::lay_out_for_test(plan)?;
+        lab.start()?;
+        Ok(lab)
+    }
+
+    /// Like [`Self::for_test`], without starting any daemon.
+    ///
+    /// # Errors
+    /// If the lab cannot be created.
+    pub fn lay_out_for_test(plan: Plan) -> Result<Self> {
         let name_lock = lock(&plan.name)?;
         let mut lab = Self::lay_out(plan)?;
         lab._name_lock = Some(name_lock);
@@ -135,7 +159,6 @@ impl Lab {
             // compete for the CPU.
             member.append_config("[raft]\ntick_ms = 60\n")?;
         }
-        lab.start()?;
         Ok(lab)
     }
 

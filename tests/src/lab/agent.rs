@@ -29,6 +29,7 @@ pub struct Host {
     /// The network service, which only tests of managed networks start.
     pub network: Daemon,
     binary: PathBuf,
+    cli: PathBuf,
     config: PathBuf,
     data: PathBuf,
 }
@@ -64,8 +65,8 @@ impl Host {
             let appliance = process::output(&mut std::process::Command::new(script))?;
             agent.set_env("LIBGUESTFS_PATH", appliance.trim());
         }
-        let binary = binaries.agent.clone();
-        Ok(Self { number, space, libvirtd: None, agent, network, binary, config, data })
+        let (binary, cli) = (binaries.agent.clone(), binaries.cli.clone());
+        Ok(Self { number, space, libvirtd: None, agent, network, binary, cli, config, data })
     }
 
     /// Starts the host's libvirtd, configuring it on first use.
@@ -110,6 +111,16 @@ impl Host {
         process::output(process::without_our_variables(&mut command))
             .with_context(|| format!("{verb} on {}", self.name()))?;
         Ok(())
+    }
+
+    /// Runs `novacron --local` on this host, and returns its output.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub fn locally(&self, args: &[&str]) -> Result<String> {
+        let socket = format!("--local={}", self.data.join("local.sock").display());
+        let (all, cli) = ([&[socket.as_str()], args].concat(), self.cli.to_string_lossy());
+        process::output(process::without_our_variables(&mut self.space.command(&cli, &all)?))
     }
 
     /// Sets the host's `site` label. Call it once, before the agent starts.

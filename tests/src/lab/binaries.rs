@@ -33,6 +33,15 @@ impl Binaries {
                 target.join(profile)
             }
         };
+        Self::in_dir(&dir)
+    }
+
+    /// Takes the programs in `dir`, which may be those of another release.
+    ///
+    /// # Errors
+    /// If one of them is missing.
+    pub fn in_dir(dir: &Path) -> Result<Self> {
+        let (dir, target) = (std::path::absolute(dir)?, target_dir()?);
         let program = |name: &str| {
             let path = dir.join(name);
             ensure!(path.is_file(), "{} is not built: run `make build`", path.display());

@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::agent::Host;
+use super::binaries::Binaries;
 use super::hypervisor::Driver;
 use super::namespace::NetNamespace;
 use super::network::Subnet;
@@ -94,7 +95,12 @@ impl Federation {
     pub fn start(plan: FederationPlan) -> Result<Self> {
         let lay_out = |name, cluster, subnet| {
             let FederationPlan { members, hosts, driver, .. } = plan;
-            Lab::lay_out_cluster(Plan { name, members, hosts, driver }, cluster, subnet)
+            Lab::lay_out_cluster(
+                Plan { name, members, hosts, driver },
+                Binaries::obtain()?,
+                cluster,
+                subnet,
+            )
         };
         let [east, west] = lab_names(&plan.name);
         let (east, west) = (lay_out(east, EAST, Subnet(0))?, lay_out(west, WEST, Subnet(1))?);

@@ -62,13 +62,21 @@ impl Network {
     /// If an `ip` command fails.
     pub fn attach_host(&self, lab: &str, host: u8) -> Result<NetNamespace> {
         let net = NetNamespace::create(&host_namespace_name(lab, host))?;
+        self.attach(&net, host)?;
+        Ok(net)
+    }
+
+    /// Connects `net` to the bridge, with the address of host number `host`.
+    ///
+    /// # Errors
+    /// If an `ip` command fails.
+    pub fn attach(&self, net: &NetNamespace, host: u8) -> Result<()> {
         let port = port(host);
         let peer = ["type", "veth", "peer", "name", "eth0", "netns", net.name()];
         self.net.ip(&[&["link", "add", &port], peer.as_slice()].concat())?;
         self.net.ip(&["link", "set", &port, "master", BRIDGE, "up"])?;
         net.ip(&["addr", "add", &format!("{}/24", self.subnet.host_address(host)), "dev", "eth0"])?;
-        net.ip(&["link", "set", "eth0", "up"])?;
-        Ok(net)
+        net.ip(&["link", "set", "eth0", "up"]).map(drop)
     }
 
     /// Partitions the host by taking its link down.
@@ -113,7 +121,7 @@ pub fn lab_of(namespace: &str) -> Option<&str> {
     (super::is_lab_name(lab) && numbered).then_some(lab)
 }
 
-fn port(host: u8) -> String {
+pub(super) fn port(host: u8) -> String {
     format!("h{host}")
 }
 

@@ -2,16 +2,14 @@
 //! or hangs, and never runs twice. `NOVACRON_FAILOVERS` sets the number of rounds.
 
 use std::env;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{VmStatus, lease};
+use novacron_protocol::vm::VmStatus;
+use novacron_tests::lab::copies::CopyMonitor;
 use novacron_tests::lab::fleet::SMALL;
-use novacron_tests::lab::hypervisor::{self, Driver};
+use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
@@ -71,8 +69,7 @@ fn ha_vm_fails_over_and_never_runs_twice() -> Result<()> {
             watch.check()?;
         }
         confirm_down_while_disarmed(lab)?;
-        watch.end()?;
-        Ok(())
+        watch.check()
     })
 }
 
@@ -121,44 +118,8 @@ fn repair(lab: &mut Lab, at: usize, fault: HostFault) -> Result<()> {
     }
 }
 
-/// Background thread that tracks the maximum number of QEMU processes of one VM.
-struct CopyMonitor {
-    max_copies: Arc<AtomicUsize>,
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<()>>,
-}
-
-impl CopyMonitor {
-    fn start(uuid: String) -> Self {
-        let (max_copies, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let thread = thread::spawn({
-            let (max_copies, stop) = (Arc::clone(&max_copies), Arc::clone(&stop));
-            move || {
-                while !stop.load(Ordering::Relaxed) {
-                    max_copies.fetch_max(hypervisor::copies(&uuid)?, Ordering::Relaxed);
-                    thread::sleep(Duration::from_millis(20));
-                }
-                Ok(())
-            }
-        });
-        Self { max_copies, stop, thread }
-    }
-
-    fn check(&self) -> Result<()> {
-        ensure!(!self.thread.is_finished(), "monitor thread has exited");
-        ensure!(self.max_copies.load(Ordering::Relaxed) == 1, "the VM ran twice at the same time");
-        Ok(())
-    }
-
-    fn end(self) -> Result<()> {
-        self.check()?;
-        self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("counting does not panic")
-    }
-}
-
 const VM: &str = "web";
 /// Time within which automatic failover restarts a VM after its host fails. A test waits this long
 /// to show that no failover happens.
-const FAILED_OVER: Duration = lease::EXPIRED_AFTER.saturating_add(Duration::from_secs(10));
+const FAILED_OVER: Duration = Duration::from_secs(20);
 const LIMIT: Duration = Duration::from_secs(240);

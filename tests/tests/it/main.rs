@@ -17,6 +17,7 @@ mod lifecycle;
 mod migration;
 mod networks;
 mod scheduling;
+mod sites;
 mod states;
 mod storage;
 mod telemetry;

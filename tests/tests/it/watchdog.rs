@@ -10,8 +10,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_agent::fencing::lease_file::{LeaseFile, ProtectedVm};
-use novacron_protocol::vm::lease::{EXPIRED_AFTER, FENCE_MARGIN, TTL};
+use novacron_agent::fencing::lease_file::{FencedVms, HeldLease, LeaseFile};
+use novacron_protocol::site::lease::{HostLease, WITH_WATCHDOG, expired_after};
 use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::process;
@@ -95,7 +95,11 @@ impl MachineRun {
         let ages = console.lines().filter_map(|line| line.strip_prefix("AGE ")?.parse().ok());
         let age = ages.map(Duration::from_secs_f64).max().context("no lease began")?;
         println!("last output {age:?} into the lease");
-        ensure!((TTL - FENCE_MARGIN..EXPIRED_AFTER).contains(&age), "reset at {age:?}:\n{console}");
+        let stop_at = HostLease::starting_at(Duration::ZERO, WITH_WATCHDOG).stop_at();
+        ensure!(
+            (stop_at..expired_after(WITH_WATCHDOG)).contains(&age),
+            "reset at {age:?}:\n{console}"
+        );
         Ok(())
     }
 }
@@ -104,11 +108,12 @@ impl MachineRun {
 /// when the scenario starts, but the VM's boot time varies. There is therefore one file per second:
 /// subdirectory `N` holds a lease that starts at `N` seconds of uptime.
 fn write_leases(dir: &Path) -> Result<()> {
-    let vm = ProtectedVm { id: VM.parse()?, name: "guest".parse()?, since: None };
     for second in 0..LIMIT_S {
         let dir = dir.join(second.to_string());
         fs::create_dir_all(&dir)?;
-        LeaseFile::open(&dir)?.write(Some(Duration::from_secs(second)), vec![vm.clone()])?;
+        let lease = HostLease::starting_at(Duration::from_secs(second), WITH_WATCHDOG);
+        let held = HeldLease { lease, is_confirmed: true };
+        LeaseFile::open(&dir)?.write(&FencedVms { held, protected: vec![VM.parse()?] })?;
     }
     Ok(())
 }

@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{TargetState, VmStatus};
-use novacron_tests::lab::agent::Host;
+use novacron_tests::lab::Plan;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
 
 #[test]
@@ -35,16 +34,18 @@ fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()> {
         lab.hosts[0].start_libvirtd()?;
         let booted = Instant::now();
         lab.hosts[0].agent.start()?;
-        wait::for_true("the VMs without HA to start", LIMIT, || {
-            Ok(hypervisor::copies(&kept)? == 1 && hypervisor::copies(&spare)? == 1)
+        wait::for_true("all VMs to start", LIMIT, || {
+            // No other host can have taken the HA VM over.
+            Ok([&kept, &spare, &moved]
+                .iter()
+                .all(|vm| hypervisor::copies(vm).is_ok_and(|it| it == 1)))
         })?;
         println!("after a boot without a network VMs run again after {:.1?}", booted.elapsed());
-        ensure!(hypervisor::copies(&moved)? == 0, "an HA VM started without a lease");
 
-        let stopped = locally(lab, &lab.hosts[0], &["vm", "stop", "spare", "--force"])?;
+        let stopped = lab.hosts[0].locally(&["vm", "stop", "spare", "--force"])?;
         ensure!(stopped.contains("spare will be stopped"), "{stopped}");
         wait::for_true("the spare VM to stop", LIMIT, || Ok(hypervisor::copies(&spare)? == 0))?;
-        let listed = locally(lab, &lab.hosts[0], &["vm", "list"])?;
+        let listed = lab.hosts[0].locally(&["vm", "list"])?;
         ensure!(listed.contains("stopped (local override)"), "{listed}");
 
         lab.network.heal(1)?;
@@ -58,14 +59,6 @@ fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()> {
         ensure!(fleet.cli.run(&["event", "list"])?.contains("set to stopped by a local override"));
         Ok(())
     })
-}
-
-/// Runs `novacron --local` on `host`.
-fn locally(lab: &Lab, host: &Host, args: &[&str]) -> Result<String> {
-    let socket = format!("--local={}", host.data().join("local.sock").display());
-    let all = [&[socket.as_str()], args].concat();
-    let binary = lab.binaries.cli.to_string_lossy();
-    process::output(process::without_our_variables(&mut host.space.command(&binary, &all)?))
 }
 
 const LIMIT: Duration = Duration::from_secs(240);
