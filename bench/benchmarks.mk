@@ -107,6 +107,12 @@ bench-trash: ## Time the deletion and restore of a VM with 4 MiB and with 4 GiB 
 	$(BUILD_BENCH)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench trash
 
+bench-failover: ## Measure failover in a shop, and downtime without its uplink (root); BASELINE=DIR, LONG=1
+	@packaging/setup.sh build lab
+	$(if $(NOVACRON_BIN_DIR),,$(BUILD_BENCH))
+	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
+	"$$NOVACRON_BIN_DIR/novacron-bench" failover $(if $(BASELINE),--baseline "$(BASELINE)") $(if $(LONG),--long)
+
 bench-start: ## Compare `vm start` with `virsh start` (root)
 	@packaging/setup.sh build lab
 	$(BUILD_BENCH)

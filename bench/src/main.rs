@@ -11,6 +11,7 @@ mod backup;
 mod consensus;
 mod dashboard;
 mod dwcp;
+mod failover;
 mod federation;
 mod fleet;
 mod harness;
@@ -58,6 +59,8 @@ enum Benchmark {
     Backup(backup::BackupArguments),
     /// Time the deletion and restore of a VM with 4 MiB and with 4 GiB of data
     Trash,
+    /// Measure the failover of a VM in a shop of two hosts, and its downtime without the uplink
+    Failover(failover::FailoverArguments),
     /// Compare live migration with libvirt's native migration
     Migration(migration::MigrationArguments),
     /// Compare operations across clusters with the same operations within one cluster
@@ -96,6 +99,7 @@ fn main() -> ExitCode {
         Benchmark::Hde(arguments) => hde::run(arguments),
         Benchmark::Import(arguments) => fleet::import::run(arguments),
         Benchmark::Backup(arguments) => backup::run(arguments),
+        Benchmark::Failover(arguments) => failover::run(&arguments),
         Benchmark::Trash => fleet::trash::run(),
         Benchmark::Migration(arguments) => migration::run(arguments),
         Benchmark::Federation(arguments) => federation::run(arguments),

@@ -116,8 +116,14 @@ impl Api {
     }
 
     pub(crate) fn token(&self, role: JoinRole, uses: u32) -> Result<String> {
-        let request =
-            CreateToken { role, ttl_ms: Millis(3_600_000), uses, host: None, replaces: None };
+        let request = CreateToken {
+            role,
+            ttl_ms: Millis(3_600_000),
+            uses,
+            host: None,
+            replaces: None,
+            site: None,
+        };
         Ok(self.members[0].post::<TokenCreated>("/tokens", &request)?.view.text)
     }
 

@@ -47,8 +47,8 @@ pub(super) struct FleetCounters {
     pub(super) sessions_lost: AtomicU64,
     pub(super) vms: AtomicU64,
     pub(super) samples: AtomicU64,
-    /// The longest time from a lease holder's heartbeat to the next renewal after its own.
-    pub(super) lease_age_max_ms: AtomicU64,
+    /// The longest time from a lease holder's heartbeat to the next acknowledgement after its own.
+    pub(super) witness_silence_max_ms: AtomicU64,
     /// The time since `started` at which the members were last restarted.
     pub(super) restarted_ms: AtomicU64,
     /// Hosts that have had a heartbeat answered since then.
@@ -106,7 +106,12 @@ impl SimulatedFleet {
             fleet: Arc::clone(self),
             links,
             inventory: records::connected_inventory(number)?,
-            report: HostReport { generation: Generation(0), vms: vec![], overrides: vec![] },
+            report: HostReport {
+                generation: Generation(0),
+                vms: vec![],
+                overrides: vec![],
+                site: Default::default(),
+            },
             vms,
             leadership: Default::default(),
             introduced: None,
@@ -182,17 +187,18 @@ impl SimulatedAgent {
                 (self.report.generation, self.report.vms) = (set.generation, running.collect());
                 self.is_reported = false;
             }
-            ToAgent::Lease { sent } => self.handle_lease(sent),
+            ToAgent::Acknowledged { sent, .. } => self.handle_acknowledged(sent),
+            ToAgent::Vote { .. } | ToAgent::Release { .. } => {}
             ToAgent::Members(_) | ToAgent::Traces(_) | ToAgent::LinkGrant(_) => {}
         }
     }
 
-    fn handle_lease(&mut self, sent: Millis) {
+    fn handle_acknowledged(&mut self, sent: Millis) {
         let (counters, now) = (&self.fleet.counters, self.fleet.now().0);
         let (before, restarted) =
             (self.renewed_at.replace(sent), counters.restarted_ms.load(Relaxed));
         if let Some(before) = before.filter(|_| self.holds_lease) {
-            counters.lease_age_max_ms.fetch_max(now - before.0, Relaxed);
+            counters.witness_silence_max_ms.fetch_max(now - before.0, Relaxed);
         }
         if sent.0 >= restarted && before.is_none_or(|before| before.0 < restarted) {
             counters.hosts_back.fetch_add(1, Relaxed);

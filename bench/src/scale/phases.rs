@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_api::cluster::ClusterView;
 use novacron_api::vm::{CreateVm, StartChoice};
-use novacron_protocol::vm::{Nic, VmSpec, lease};
+use novacron_protocol::vm::{Nic, VmSpec};
 use novacron_protocol::wire::agent::ReconnectWindow;
 use novacron_protocol::{ByteCount, ImageId, Labels, Term, VcpuCount};
 use novacron_transport::ClusterAuthority;
@@ -215,7 +215,7 @@ impl ScaleRun {
         section.add("lease_holders", counters.lease_holders_back.load(Relaxed) as f64, "hosts");
         let holders = counters.lease_holders_back_ms.load(Relaxed) as f64 / 1e3;
         section.add("restart_to_lease_holders", holders, "s");
-        self.add_lease_age(section, "across_restart");
+        self.add_witness_silence(section, "across_restart");
         connected?;
         section.add_with_goal("restart_to_all_hosts", began.elapsed().as_secs_f64(), "s", 30.0);
         let elections = (self.view()?.term.0 - term.0) as f64;
@@ -230,15 +230,14 @@ impl ScaleRun {
         section.add_with_goal(&format!("elections_{phase}"), elections, "terms", 0.0);
         let lost = self.fleet.counters.sessions_lost.swap(0, Relaxed) as f64;
         section.add_with_goal(&format!("sessions_lost_{phase}"), lost, "sessions", 0.0);
-        self.add_lease_age(section, phase);
+        self.add_witness_silence(section, phase);
         Ok(())
     }
 
-    /// The goal is the age at which an agent stops the VMs that need the lease.
-    fn add_lease_age(&self, section: &mut Section<'_>, phase: &str) {
-        let age = self.fleet.counters.lease_age_max_ms.swap(0, Relaxed) as f64 / 1e3;
-        let goal = (lease::TTL - lease::FENCE_MARGIN).as_secs_f64();
-        section.add_with_goal(&format!("lease_age_max_{phase}"), age, "s", goal);
+    /// For so long, a site of two hosts could not have failed over.
+    fn add_witness_silence(&self, section: &mut Section<'_>, phase: &str) {
+        let age = self.fleet.counters.witness_silence_max_ms.swap(0, Relaxed) as f64 / 1e3;
+        section.add(&format!("witness_silence_max_{phase}"), age, "s");
     }
 
     fn wait_connected(&self) -> Result<()> {

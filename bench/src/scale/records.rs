@@ -45,6 +45,7 @@ pub(super) async fn register(dialer: &Dialer, leader: SocketAddr, hosts: u32) ->
             uses: hosts,
             replaces: None,
             host: None,
+            site: None,
         },
     );
     apply(&clients[0], Command::create(token.clone())).await?;

@@ -95,8 +95,15 @@ impl Cluster {
         let (id, role) = (self.next_id(), JoinRole::Host);
         let (token, host) = (TokenId::from_uuid(id), HostId::from_uuid(id));
         let expires_at = Timestamp(self.now.0 + 60_000);
-        let spec =
-            TokenSpec { role, secret: SECRET, expires_at, uses: 1, replaces: None, host: None };
+        let spec = TokenSpec {
+            role,
+            secret: SECRET,
+            expires_at,
+            uses: 1,
+            replaces: None,
+            host: None,
+            site: None,
+        };
         self.apply(Command::create(Manifest::unnamed(token, spec)))?;
         let (key, name) = (Digest(blake3::hash(id.as_bytes()).into()), inventory.name.clone());
         let redemption = Redemption { token, secret: SECRET, role, key, name, host, member: None };
