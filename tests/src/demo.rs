@@ -1,4 +1,5 @@
-//! The demo: starts a real fleet, runs VMs, kills the leader and shows the recovery.
+//! The demo: starts a real fleet, runs VMs, cuts a site off, kills a host and the leader, and shows
+//! the recovery.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use crate::wait;
 mod dashboard;
 pub mod federation;
 pub mod narrator;
+mod shop;
 
 use narrator::Narrator;
 
@@ -43,6 +45,9 @@ pub fn run(ending: Ending) -> Result<()> {
     start_fleet(&mut narrator, &mut lab)?;
     lab.add_repository()?;
     let fleet = lab.fleet();
+    if driver == Driver::Qemu {
+        shop::run(&mut narrator, &mut lab)?;
+    }
     run_vms(&mut narrator, &fleet, &lab.guest, driver)?;
     if driver == Driver::Qemu {
         show_network(&mut narrator, &lab)?;
@@ -259,7 +264,8 @@ fn restart_leader(narrator: &mut Narrator, lab: &mut Lab, fleet: &Fleet) -> Resu
     // The restarted member must catch up on the entries that it missed.
     wait::for_true("the restarted member to catch up", LIMIT, || {
         let vms = fleet.via(number).vms()?;
-        Ok(vms.len() == VMS.len() + 1 && vms.iter().all(|vm| vm.state == VmStatus::Running))
+        Ok(vms.iter().any(|vm| vm.meta.name.as_str() == AFTER)
+            && vms.iter().all(|vm| vm.state == VmStatus::Running))
     })?;
     narrator.done("the member restarted and caught up");
     Ok(())
