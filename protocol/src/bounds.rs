@@ -160,8 +160,8 @@ crate::bounds! {
         link_caps: line(1, limits::TEXT_LEN_MAX),
     } nested [failover];
     FailoverTimers {
-        lease: between(limits::LEASE_MIN, limits::LEASE_MAX),
-        startup_grace: between(0, limits::STARTUP_GRACE_MAX),
+        lease as "lease_ms": between(limits::LEASE_MIN, limits::LEASE_MAX),
+        startup_grace as "startup_grace_ms": between(0, limits::STARTUP_GRACE_MAX),
     };
     WhatIfAddition { count: between(1, limits::WHAT_IF_VMS_MAX) };
 
