@@ -108,6 +108,9 @@ pub struct VmView {
     pub missing_disks: Option<MissingDisks>,
     /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
+    /// The site of `host`, or of the host that the VM lost. A cloud host has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// Whether `host` is a cloud host. The cloud then provides the VM's NIC.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub on_cloud_host: bool,

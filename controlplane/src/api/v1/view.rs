@@ -62,6 +62,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         restore: state.restore_progress(vm),
         missing_disks: missing_disks::survey(state, vm),
         host: host.map(host_ref),
+        site: state.site_of(vm).map(str::to_owned),
         on_cloud_host: host.is_some_and(|host| host.cloud().is_some()),
         state: vm.display_status(&observed),
         needs_restart: vm.needs_restart(),

@@ -104,6 +104,8 @@ fn search_filters_sorts_groups_and_counts() {
         ("q=h1", "cache", 1),
         (format!("q={cache}").as_str(), "cache", 1),
         ("host=h1", "cache", 1),
+        ("site=default", "cache", 1),
+        ("site=shop-12", "", 0),
         ("label=tier=Store", "db", 1),
         ("state=running", "cache", 1),
     ] {
@@ -111,6 +113,7 @@ fn search_filters_sorts_groups_and_counts() {
         assert_eq!(names(&found["items"]), expected, "{query}");
         assert_eq!(found["total"], total, "{query}");
     }
+    assert_eq!(search("host=h1")["items"][0]["site"], "default");
     let found = search("state=pending&group_by=tier&limit=1");
     assert_eq!(found["states"], json!({ "pending": 3, "running": 1 }));
     assert_eq!(found["groups"][0], json!({ "value": "Front", "count": 2 }));

@@ -31,6 +31,7 @@ const GROUPS_MAX: usize = 1000;
             description = "An id, or words that each occur in the name, host, labels or addresses"),
         ("state" = Option<VmStatus>, Query, description = "Only VMs in this state"),
         ("host" = Option<String>, Query, description = "Only VMs placed on this host: id or name"),
+        ("site" = Option<String>, Query, description = "Only VMs in the site of this name"),
         ("label" = Option<Vec<String>>, Query,
             description = "Only VMs with all these labels, each as `key=value`"),
         ("sort" = Option<String>, Query, description = "The order; `name` if omitted"),
@@ -51,6 +52,7 @@ pub(crate) async fn search(mut ctx: RequestContext) -> ApiResult {
     let labels = Labels::from_pairs(params.all("label").iter().map(String::as_str));
     let labels = labels.map_err(|error| bad_param("label", error))?;
     let (host, status) = (params.text("host")?, params.choice("state", &VmStatus::ALL)?);
+    let site = params.text("site")?;
     let sort = params.choice("sort", VmSort::VARIANTS)?.unwrap_or_default();
     let (descending, group_by) = (params.flag("descending")?, params.text("group_by")?);
     let offset = params.number("offset", 0..=OFFSET_MAX)?.unwrap_or(0) as usize;
@@ -66,6 +68,7 @@ pub(crate) async fn search(mut ctx: RequestContext) -> ApiResult {
     for vm in state.vms().filter(|vm| {
         projects.contains(&vm.meta.project)
             && (host.is_none() || vm.status.host == host)
+            && (site.is_none() || state.site_of(vm) == site.as_deref())
             && labels.first_missing_in(&vm.meta.labels).is_none()
     }) {
         let host = state.host_of(vm);
