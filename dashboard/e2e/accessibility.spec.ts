@@ -33,6 +33,8 @@ const PAGES: Record<
   backups: paths.backups(),
   secrets: paths.secrets(),
   securityGroups: paths.securityGroups(),
+  sites: paths.sites(),
+  site: paths.site("central"),
   hosts: paths.hosts(),
   scheduling: paths.scheduling(),
   cluster: paths.cluster(),

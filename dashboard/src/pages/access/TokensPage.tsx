@@ -18,6 +18,7 @@ import {
   toast,
 } from "~/ui";
 import { JoinButton } from "../hosts/JoinButton";
+import { SiteLink } from "../sites/SiteLink";
 import { ApiTokens } from "./ApiTokens";
 import { Logins } from "./Logins";
 import { useDialog } from "./shared";
@@ -50,6 +51,7 @@ function JoinTokens() {
         columns={[
           { header: "Name", cell: (token) => token.name },
           { header: "For", width: 90, cell: (token) => token.role },
+          { header: "Site", secondary: true, cell: (token) => <SiteLink name={token.site} /> },
           {
             header: "State",
             width: 110,

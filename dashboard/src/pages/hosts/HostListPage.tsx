@@ -6,6 +6,8 @@ import { type Schema, useList } from "~/api";
 import { plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { useUrlState } from "~/lib/url-state";
+import { SiteLink } from "~/pages/sites/SiteLink";
+import { siteOfHost } from "~/pages/sites/sites";
 import { type Column, EmptyState, Labels, Meter, Page, SearchInput, Select, Table } from "~/ui";
 import { HostState, hostStates } from "./HostState";
 import { JoinButton } from "./JoinButton";
@@ -38,6 +40,13 @@ const COLUMNS: Column<Host>[] = [
     cell: (it) => <HostState host={it} />,
   },
   {
+    header: "Site",
+    width: 110,
+    secondary: true,
+    sortBy: (it) => siteOfHost(it) ?? "",
+    cell: (it) => <SiteLink name={siteOfHost(it)} />,
+  },
+  {
     header: "VMs",
     width: 64,
     align: "end",
@@ -68,11 +77,11 @@ export default function HostListPage() {
   const [site, setSite] = useUrlState("site");
   const [state, setState] = useUrlState("state");
   const { items, dialog } = useHostActions();
-  const sites = [...new Set(list.items.flatMap((it) => it.labels.site || []))].sort();
+  const sites = [...new Set(list.items.flatMap((it) => siteOfHost(it) || []))].sort();
   const rows = list.items.filter(
     (it) =>
       matches(it, search) &&
-      (!site || it.labels.site === site) &&
+      (!site || siteOfHost(it) === site) &&
       (!state || hostStates(it).includes(state)),
   );
   const empty =

@@ -5,6 +5,7 @@ import { useState } from "react";
 import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { formatDateTime, shellQuote } from "~/lib/format";
+import { SiteField } from "~/pages/sites/SiteField";
 import { Button, Command, Dialog, FormDialog, Notice, NumberField } from "~/ui";
 
 type JoinRole = Schema<"JoinRole">;
@@ -15,12 +16,13 @@ const COMMANDS = {
 };
 const SERVICES = { host: "novacron-agent", member: "novacron-controlplane" };
 
-type JoinProps = { kind: JoinRole; host?: Schema<"HostView">; onClose: () => void };
+type JoinProps = { kind: JoinRole; host?: Schema<"HostView">; site?: string; onClose: () => void };
 
-/** Creates a join command. With `host`, the machine takes that host's place. */
-export function JoinDialog({ kind: role, host, onClose }: JoinProps) {
+/** Creates a join command. With `host`, the machine takes that host's place. `site` is a preset. */
+export function JoinDialog({ kind: role, host, site: preset = "", onClose }: JoinProps) {
   const title = host ? `Replace ${host.name}` : `Add ${role}`;
   const [uses, setUses] = useState(1);
+  const [site, setSite] = useState(preset);
   const [hours, setHours] = useState(1);
   const [created, setCreated] = useState<Schema<"TokenCreated">>();
   async function create() {
@@ -31,7 +33,7 @@ export function JoinDialog({ kind: role, host, onClose }: JoinProps) {
     setCreated(
       await unwrap(
         api.POST("/api/v1/tokens", {
-          body: { role, uses, host: host?.id, ttl_ms: hours * 3_600_000 },
+          body: { role, uses, host: host?.id, site: site || undefined, ttl_ms: hours * 3_600_000 },
         }),
       ),
     );
@@ -50,6 +52,14 @@ export function JoinDialog({ kind: role, host, onClose }: JoinProps) {
             Each VM whose disks the machine lacks starts from its newest replica or backup. Make
             sure that the old machine stays off.
           </p>
+        )}
+        {role === "host" && !host && (
+          <SiteField
+            name="/site"
+            hint="Optional: replaces the label site in agent.toml"
+            value={site}
+            onChange={setSite}
+          />
         )}
         {role === "host" && !host && (
           <NumberField

@@ -9,6 +9,8 @@ import {
   formatPercent,
   plural,
 } from "~/lib/format";
+import { SiteLink } from "~/pages/sites/SiteLink";
+import { siteOfHost } from "~/pages/sites/sites";
 import {
   Card,
   EmptyState,
@@ -102,6 +104,7 @@ export function HostSummary({ host }: Props) {
         <Card title="Details">
           <Properties
             items={[
+              ["Site", <SiteLink key="site" name={siteOfHost(host)} />],
               ["CPU", cpu && `${plural(cpu.threads, "thread")}, ${cpu.architecture}`],
               ["Hypervisor", host.hypervisor],
               ["Acceleration", platform && (platform.kvm ? "KVM" : "None (emulation)")],

@@ -2,6 +2,7 @@
 
 import { type ComponentType, type ReactNode, useState } from "react";
 import { api, type Schema, unwrap, useAction } from "~/api";
+import { MoveHostDialog } from "~/pages/sites/MoveHostDialog";
 import type { MenuItem } from "~/ui";
 import { CredentialsDialog } from "./cloud";
 import {
@@ -48,6 +49,12 @@ export function useHostActions() {
             disabledReason: host.cloud && "VMs cannot migrate from a cloud host",
           },
       { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
+      {
+        label: "Move to another site",
+        needs,
+        onSelect: open(MoveHostDialog),
+        disabledReason: host.cloud && "A cloud host has no site",
+      },
       { label: "Rename", needs, onSelect: open(RenameDialog) },
       {
         label: "Set cloud credentials",

@@ -3,6 +3,7 @@
 import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
+import { SiteSelectorField } from "~/pages/sites/SiteField";
 import { Binding } from "~/pages/vm-form/binding";
 import { DeviceList } from "~/pages/vm-form/DeviceFields";
 import {
@@ -174,6 +175,10 @@ export function NetworkDialog({ old, onClose }: { old?: Network; onClose: () => 
       />
       <div className="vm-form-fields">
         <ListField label="Projects" placeholder="All" {...spec.field<string[]>("projects", [])} />
+        <SiteSelectorField
+          hint="Other sites may then use the same subnets"
+          {...spec.field("host_selector", {})}
+        />
         <LabelsField
           label="Host labels"
           hint="Empty selects all hosts"

@@ -96,6 +96,11 @@ export function RuleFields({ spec }: SpecProps) {
           {...rules.field("rebalance", true)}
         />
         <CheckboxField
+          label="Allow other sites"
+          hint="Drains, replicas and failover may choose a host outside the VM's site"
+          {...rules.field("across_sites", false)}
+        />
+        <CheckboxField
           label="Preempt other VMs"
           hint="Stops preemptible VMs of lower priority if no host has room"
           {...rules.field("preempt", false)}

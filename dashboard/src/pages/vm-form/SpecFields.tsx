@@ -14,6 +14,7 @@ import {
   TextField,
 } from "~/ui";
 import { DedicatedFields } from "../scheduling/dedicated/DedicatedFields";
+import { SiteSelectorField } from "../sites/SiteField";
 import type { SpecProps } from "./binding";
 import { NetworkFields, StorageFields } from "./DeviceFields";
 import { MEMORY_MIN } from "./dry-run";
@@ -261,6 +262,10 @@ export function SpecFields({ children, ...props }: SpecProps & { children?: Reac
           <div className="vm-form-fields">
             <LabelsField {...spec.field("labels", {})} />
             <TextField label="Description" {...spec.text("description")} />
+            <SiteSelectorField
+              hint="Keeps the VM in this site"
+              {...spec.field("host_labels", {})}
+            />
           </div>
         </div>
       </Card>

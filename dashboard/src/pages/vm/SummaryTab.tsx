@@ -8,6 +8,7 @@ import {
   formatBytes,
   formatNumber,
   formatPercent,
+  sentenceCase,
 } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import {
@@ -22,6 +23,7 @@ import {
   TimeRangePicker,
 } from "~/ui";
 import { VmDedicatedCard } from "../scheduling/dedicated/cards";
+import { SiteLink } from "../sites/SiteLink";
 import type { Vm } from "./vm";
 
 function Charts({ vm }: { vm: Vm }) {
@@ -112,6 +114,7 @@ export function SummaryTab({ vm }: { vm: Vm }) {
           <Properties
             items={[
               ["Host", hostLink],
+              ["Site", <SiteLink key="site" name={vm.site} />],
               [
                 "IP addresses",
                 addresses.length === 0
@@ -147,6 +150,8 @@ export function SummaryTab({ vm }: { vm: Vm }) {
           <Properties
             items={[
               ["On host failure", ON_HOST_FAILURE[spec.ha ?? "none"]],
+              vm.standby ? ["Standby host", vm.standby] : null,
+              vm.unprotected ? ["Unprotected", sentenceCase(vm.unprotected)] : null,
               ["Replication", spec.replicate ? `Every ${spec.replicate}` : "Off"],
               replica && ["Replica host", replica.host?.name],
               replica && ["Last replicated", <Time key="replicated" at={replica.at} />],

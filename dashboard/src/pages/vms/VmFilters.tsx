@@ -7,10 +7,10 @@ import { formatNumber, sentenceCase } from "~/lib/format";
 import { useUrlState } from "~/lib/url-state";
 import { Button, SearchInput, Select } from "~/ui";
 
-/** A link that narrows the list to one host or by one more label. */
-export function FilterLink({ name, value }: { name: "host" | "label"; value: string }) {
+/** A link that narrows the list to one host or site, or by one more label. */
+export function FilterLink({ name, value }: { name: "host" | "site" | "label"; value: string }) {
   const next = new URLSearchParams(useSearchParams()[0]);
-  if (name === "host") next.set(name, value);
+  if (name !== "label") next.set(name, value);
   else if (!next.getAll(name).includes(value)) next.append(name, value);
   return (
     <Link
@@ -59,7 +59,7 @@ export function VmFilters({ summary }: { summary?: Schema<"VmSearchResult"> }) {
         options={[{ value: "", label: "No grouping" }, ...groups]}
       />
       {pairs
-        .filter(([name]) => name === "host" || name === "label")
+        .filter(([name]) => ["host", "site", "label"].includes(name))
         .map((pair) => (
           <Button
             key={pair.join()}

@@ -6,6 +6,7 @@ import { type Schema, useAction } from "~/api";
 import { formatNumber } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { useUrlState } from "~/lib/url-state";
+import { DEFAULT_SITE } from "~/pages/sites/sites";
 import { useVmActions } from "~/pages/vm/actions/useVmActions";
 import { Badge, Button, EmptyState, Page, Table, useSelection } from "~/ui";
 import { BulkActions } from "./BulkActions";
@@ -41,7 +42,8 @@ export default function VmListPage() {
   const { list, summary, filtered, loadAll } = useVmSearch();
   const [sort, onSort] = useUrlState("sort");
   const [visible, setVisible] = useState<Vm[]>([]);
-  const columns = useVmColumns(visible);
+  const hasSites = list.items.some((vm) => vm.site && vm.site !== DEFAULT_SITE);
+  const columns = useVmColumns(visible, hasSites);
   const actions = useVmActions();
   const selection = useSelection();
   const selected = list.items.filter((vm) => selection.keys.has(vm.id));

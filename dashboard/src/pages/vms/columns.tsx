@@ -61,7 +61,7 @@ function CpuUse({ vm, cores }: { vm: Vm; cores?: (number | null)[] }) {
 }
 
 /** Returns the columns. Metrics are read only for the `visible` VMs, once scrolling pauses. */
-export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
+export function useVmColumns(visible: Vm[], showSite: boolean): (Column<Vm> | false)[] {
   const { selected, projects } = useProject();
   const phone = usePhoneLayout();
   const showSize = useWiderThan(1360);
@@ -99,6 +99,12 @@ export function useVmColumns(visible: Vm[]): (Column<Vm> | false)[] {
       width: 88,
       secondary: true,
       cell: ({ host }) => (host ? <FilterLink name="host" value={host.name} /> : MISSING),
+    },
+    showSite && {
+      header: "Site",
+      width: 88,
+      secondary: true,
+      cell: ({ site }) => (site ? <FilterLink name="site" value={site} /> : MISSING),
     },
     {
       header: "IP address",

@@ -40,6 +40,7 @@ export function useVmSearch() {
     q: param("q"),
     state: param("state") as Schema<"VmStatus"> | undefined,
     host: param("host"),
+    site: param("site"),
     label: params.getAll("label"),
     group_by: param("group"),
     sort: [...SORT_KEYS].find(([header]) => header === param("sort")?.replace(/^-/, ""))?.[1],
@@ -80,6 +81,8 @@ export function useVmSearch() {
       if (!result.hasNextPage) return uniqueVms(result.data?.pages);
     }
   }
-  const filtered = Boolean(filters.q || filters.state || filters.host || filters.label.length);
+  const filtered = Boolean(
+    filters.q || filters.state || filters.host || filters.site || filters.label.length,
+  );
   return { list, summary, filtered, loadAll };
 }

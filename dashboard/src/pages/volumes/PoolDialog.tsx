@@ -3,6 +3,7 @@
 import { api, type Schema, unwrap } from "~/api";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
 import { ListField } from "~/pages/metrics/fields";
+import { SiteSelectorField } from "~/pages/sites/SiteField";
 import { FormDialog, LabelsField, NumberField, SelectField, TextField } from "~/ui";
 
 export type Pool = Schema<"StoragePoolView">;
@@ -100,6 +101,7 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
           onChange={(key) => setSpec({ ...spec, key: key || null })}
         />
       )}
+      <SiteSelectorField {...bind("host_labels")} value={spec.host_labels ?? {}} />
       <LabelsField
         label="Host labels"
         hint="Empty for all hosts"
