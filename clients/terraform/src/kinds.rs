@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::field::{Field, Shape, labels, optional, output, required};
 use crate::wire::text;
 
-pub const ALL: [&Kind; 7] = [
+pub const ALL: [&Kind; 8] = [
     &plain::PROJECT,
     &image::KIND,
     &plain::NETWORK,
@@ -25,6 +25,7 @@ pub const ALL: [&Kind; 7] = [
     &vm::KIND,
     &group::KIND,
     &plain::SCHEDULE,
+    &plain::SITE,
 ];
 
 const DISK_SIZE: Shape = Shape::Size(512);

@@ -40,6 +40,16 @@ resource "novacron_network" "lan" {
   }
 }
 
+resource "novacron_site" "harbour" {
+  name                = "harbour"
+  time_zone           = "Europe/Oslo"
+  maintenance_windows = ["01:00-05:00"]
+
+  failover {
+    lease_ms = 8000
+  }
+}
+
 resource "novacron_volume" "scratch" {
   name         = "scratch"
   host         = var.host

@@ -306,13 +306,16 @@ def extra():
     Path("setup").write_text("#cloud-config\npackages: [git]\n")
     cli("secret create setup --file setup")
     shutil.copy(SOURCES / "test/extra.tf", ".")
-    names = ["image.upload", "network.lan", "volume.scratch", "vm.spare", "instance_group.workers"]
+    names = ["image.upload", "network.lan", "site.harbour", "volume.scratch", "vm.spare", "instance_group.workers"]
     apply({f"novacron_{name}": "create" for name in names})
     assert (get("vm spare")["state"], get("vm spare")["addresses"]) == ("stopped", ["10.30.0.7"])
     edit("running      = false", "running      = true", "extra.tf")
     edit('"60s"', '"90s"', "extra.tf")
     edit('"100MB"', '"200MB"', "extra.tf")
-    apply({"novacron_vm.spare": "update", "novacron_volume.scratch": "update"})
+    assert get("site harbour")["spec"]["failover"] == {"lease_ms": 8000, "startup_grace_ms": 120000}
+    edit("lease_ms = 8000", "", "extra.tf")
+    apply({f"novacron_{name}": "update" for name in ["vm.spare", "volume.scratch", "site.harbour"]})
+    assert get("site harbour")["spec"]["failover"]["lease_ms"] == 5000
     assert get("vm spare")["state"] == "running" and not get("vm spare")["needs_restart"]
     assert get("volume scratch")["spec"]["size"] == 200_000_000
     run("tofu", "state", "rm", "novacron_volume.scratch")

@@ -1,4 +1,4 @@
-//! Projects, networks and schedules, which need only the shared routes.
+//! Projects, networks, schedules and sites, which need only the shared routes.
 
 use super::{ID, IN_PROJECT, Kind, LABELS, Lifecycle, NAME};
 use crate::field::Shape::{Address, Blocks, Bool, List, Map, Number, Section, Set, Size, Text};
@@ -111,3 +111,23 @@ const ACTION: &[Field] = &[
     optional("to", Text).note("For `sync`: the destination repository."),
     flag("images").note("For `control-plane-backup`: whether to include images."),
 ];
+
+pub const SITE: Kind = Kind {
+    name: "site",
+    noun: "site",
+    plural: "sites",
+    outer: &[ID, NAME, LABELS],
+    spec: &[
+        defaulted("description", Text, r#""""#),
+        defaulted("time_zone", Text, r#""UTC""#),
+        defaulted("maintenance_windows", List(&Text), "[]")
+            .note("Local periods for automatic rebalancing, each as `HH:MM-HH:MM`."),
+        optional("link_caps", Text),
+        optional("failover", Section(FAILOVER)),
+    ],
+    immutable: &["/name"],
+    lifecycle: &PlainLifecycle,
+};
+
+const FAILOVER: &[Field] =
+    &[defaulted("lease_ms", Number, "5000"), defaulted("startup_grace_ms", Number, "120000")];

@@ -139,6 +139,7 @@ const PLACEMENT: &[Field] = &[
     flag("preempt"),
     flag("preemptible"),
     defaulted("rebalance", Bool, "true"),
+    flag("across_sites"),
     optional("affinity", Blocks(&[SELECTOR, DOMAIN, WEIGHT])),
     optional("anti_affinity", Blocks(&[SELECTOR, DOMAIN, WEIGHT])),
     optional("spread", Blocks(&[SELECTOR, DOMAIN, WEIGHT, defaulted("max_skew", Number, "1")])),
