@@ -83,6 +83,8 @@ pub enum AccessKind {
     Peers,
     /// Deleted and replaced data. `write` restores an entry, and `delete` purges one.
     Trash,
+    /// Sites. `write` also moves hosts between them.
+    Sites,
 }
 
 impl AccessKind {
@@ -113,6 +115,7 @@ impl AccessKind {
             | Self::Roles
             | Self::Peers
             | Self::Trash
+            | Self::Sites
             | Self::JoinTokens => &[Read, Write, Delete],
             Self::Operations | Self::Upgrades | Self::Ha | Self::Drills => &[Read, Write],
             Self::Events | Self::Audit | Self::Cluster | Self::Metrics => &[Read],

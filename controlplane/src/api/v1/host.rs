@@ -61,6 +61,13 @@ impl Updatable for HostSpec {
         self.site = input.site.or(self.site.take());
         Ok(())
     }
+
+    fn authorize(ctx: &RequestContext, old: Option<&Self>, new: &Self) -> Result<(), ApiError> {
+        if old.is_some_and(|old| old.site == new.site) {
+            return Ok(());
+        }
+        ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Sites, None)
+    }
 }
 
 /// Cordon a host, so that no new VMs are placed on it.

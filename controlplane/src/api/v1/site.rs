@@ -27,7 +27,7 @@ pub(super) fn group() -> RouteGroup {
 
 impl ApiKind for SiteSpec {
     const PLURAL: &'static str = "sites";
-    const ACCESS: AccessKind = AccessKind::Hosts;
+    const ACCESS: AccessKind = AccessKind::Sites;
     type View = SiteView;
 
     fn view(_: &Api, state: &State, site: &Site) -> SiteView {

@@ -9,3 +9,4 @@ mod oidc;
 mod project;
 mod requests;
 mod secret;
+mod site;

@@ -32,8 +32,9 @@ impl Spec for RoleSpec {
     const SINCE: Version = Version::FIRST;
 
     fn version(&self) -> Version {
-        let names_peers = self.rules.iter().any(|rule| rule.kinds.contains(&AccessKind::Peers));
-        if names_peers { Version::FEDERATION } else { Self::SINCE }
+        let mut kinds = self.rules.iter().flat_map(|rule| &rule.kinds);
+        let is_new = kinds.any(|kind| matches!(kind, AccessKind::Peers | AccessKind::Sites));
+        if is_new { Version::FEDERATION } else { Self::SINCE }
     }
 }
 
