@@ -8,7 +8,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::scheduling::rebalance::DailyWindow;
-use crate::{Bounded as _, Millis, Timestamp};
+use crate::{Bounded as _, Labels, Millis, Timestamp};
 
 /// The site of the hosts that have no other.
 pub const DEFAULT_SITE: &str = "default";
@@ -76,6 +76,15 @@ impl SiteSpec {
         let local = Timestamp(at.0.saturating_add_signed(offset_ms));
         self.maintenance_windows.is_empty()
             || self.maintenance_windows.iter().any(|window| window.contains(local))
+    }
+}
+
+impl Labels {
+    /// Like [`Self::first_missing_in`], for the labels of a host. A host without the label `site` is
+    /// in the default site.
+    pub fn first_missing_on_host(&self, host: &Self) -> Option<(&str, &str)> {
+        let value_of = |key: &str| host.value(key).or((key == SITE_LABEL).then_some(DEFAULT_SITE));
+        self.iter().find(|&(key, value)| value_of(key) != Some(value))
     }
 }
 

@@ -187,7 +187,7 @@ impl PoolSettings {
 
     /// Whether a host with `labels` has the pool.
     pub fn selects(&self, labels: &Labels) -> bool {
-        self.host_labels.first_missing_in(labels).is_none()
+        self.host_labels.first_missing_on_host(labels).is_none()
     }
 }
 

@@ -265,6 +265,9 @@ impl VmSpec {
         if let Some((field, message)) = self.placement.error(&self.labels) {
             errors.push(&format!("placement/{field}"), message);
         }
+        if self.placement.across_sites && self.host_labels.value("site").is_some() {
+            errors.push("placement/across_sites", "cannot be combined with the host label `site`");
+        }
         if let Some(message) = self.on_disconnect.error() {
             errors.push("on_disconnect", message);
         }

@@ -72,7 +72,7 @@ pub(crate) struct CreateVmArgs {
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
     /// Keep the VM in this site
-    #[arg(long)]
+    #[arg(long, conflicts_with = "across_sites")]
     site: Option<Name>,
     #[command(flatten)]
     placement: PlacementArgs,

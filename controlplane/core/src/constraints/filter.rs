@@ -386,7 +386,7 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
         reasons.push(FilterReason::NoInventory);
         return reasons;
     };
-    if let Some((key, value)) = vm.spec.host_labels.first_missing_in(&host.meta.labels) {
+    if let Some((key, value)) = vm.spec.host_labels.first_missing_on_host(&host.meta.labels) {
         reasons.push(FilterReason::LabelMissing { key: key.to_owned(), value: value.to_owned() });
     }
     reasons

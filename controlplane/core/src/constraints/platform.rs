@@ -4,6 +4,7 @@
 //! host is asked, whereas all members must get the same result.
 
 use novacron_protocol::host::HostPlatform;
+use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
 use novacron_protocol::vm::{CPU_MODES, CpuFeatures, PlatformPin, TargetState, VmSpec};
 use novacron_protocol::{Labels, LocalName};
 
@@ -150,7 +151,12 @@ pub(crate) fn baseline(state: &State, spec: &VmSpec, host: &Host) -> Option<Plat
 /// Lists the distinct platforms of the hosts that have `labels`, each with its number of hosts.
 fn platforms<'a>(state: &'a State, labels: &Labels) -> Vec<(&'a HostPlatform, usize)> {
     let hosts = &state.resources.hosts;
-    let candidates = labels.iter().map(|(key, value)| hosts.ids_with_label(key, value));
+    let candidates = labels.iter().map(|(key, value)| match (key, value) {
+        (SITE_LABEL, DEFAULT_SITE) => {
+            state.host_ids_in_site(value).union(hosts.ids_with_label(key, value))
+        }
+        _ => hosts.ids_with_label(key, value),
+    });
     let Some(ids) = candidates.min_by_key(imbl::OrdSet::len) else {
         // Platforms sort before all other keys.
         let all = hosts.key_counts().map_while(|(key, count)| match key {
@@ -160,7 +166,8 @@ fn platforms<'a>(state: &'a State, labels: &Labels) -> Vec<(&'a HostPlatform, us
         return all.collect();
     };
     let matching = ids.iter().filter_map(|id| hosts.get(*id));
-    let matching = matching.filter(|host| labels.first_missing_in(&host.meta.labels).is_none());
+    let matching =
+        matching.filter(|host| labels.first_missing_on_host(&host.meta.labels).is_none());
     let mut counts: Vec<(&HostPlatform, usize)> = Vec::new();
     for platform in matching.filter_map(Host::platform) {
         match counts.iter_mut().find(|(it, _)| std::ptr::eq(*it, platform) || *it == platform) {

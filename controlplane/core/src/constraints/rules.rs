@@ -329,7 +329,7 @@ pub(crate) fn related<'a>(
 fn is_eligible(vm: &Vm, host: &Host) -> bool {
     host.is_schedulable()
         && host.cloud().is_some() == (vm.spec.placement.cloud == CloudPolicy::Explicit)
-        && vm.spec.host_labels.first_missing_in(&host.meta.labels).is_none()
+        && vm.spec.host_labels.first_missing_on_host(&host.meta.labels).is_none()
         && tolerates(vm, host)
 }
 

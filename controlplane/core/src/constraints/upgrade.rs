@@ -33,7 +33,8 @@ pub fn plan(
         nodes.extend(with_package(node, &release.architecture, &packages)?);
     }
 
-    let is_selected = |host: &&Host| request.selector.first_missing_in(&host.meta.labels).is_none();
+    let is_selected =
+        |host: &&Host| request.selector.first_missing_on_host(&host.meta.labels).is_none();
     let selector = &request.selector;
     if *selector != Labels::default() && !state.hosts().any(|host| is_selected(&host)) {
         let message = format!("no host has the labels {selector}");

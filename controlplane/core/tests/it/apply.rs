@@ -20,6 +20,7 @@ mod projects;
 mod request_order;
 pub(crate) mod restores;
 mod schedules;
+mod site_members;
 mod sites;
 mod trash;
 mod volume_moves;

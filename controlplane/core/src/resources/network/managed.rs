@@ -70,7 +70,7 @@ pub(crate) fn default_network() -> Name {
 
 impl Network {
     pub(crate) fn selects(&self, host: &Host) -> bool {
-        self.spec.host_selector.first_missing_in(&host.meta.labels).is_none()
+        self.spec.host_selector.first_missing_on_host(&host.meta.labels).is_none()
     }
 
     pub(crate) fn desired_subnets(&self) -> Vec<DesiredSubnet> {

@@ -97,7 +97,7 @@ fn penalty(table: &HostTable, at: usize, scorer: &HostScorer<'_>) -> i32 {
     let may_fit = row.is_open
         && row.space.holds(wanted)
         && taints().all(|taint| taint.soft)
-        && spec.host_labels.first_missing_in(&row.labels).is_none();
+        && spec.host_labels.first_missing_on_host(&row.labels).is_none();
     if !may_fit {
         return EXCLUDED;
     }

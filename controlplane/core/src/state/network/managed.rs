@@ -160,7 +160,8 @@ impl State {
         };
         let hosts = match network.spec.host_selector.value(SITE_LABEL) {
             Some(site) => {
-                let ids = BTreeSet::from_iter(self.site_hosts(site).chain(self.hosts_using(id)));
+                let own = self.host_ids_in_site(site).into_iter();
+                let ids = BTreeSet::from_iter(own.chain(self.hosts_using(id)));
                 Vec::from_iter(ids.into_iter().filter_map(|id| self.host(id)))
             }
             None => Vec::from_iter(self.hosts()),

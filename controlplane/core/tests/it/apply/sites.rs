@@ -41,7 +41,7 @@ fn site_peers_are_connected_hosts_of_the_same_site_that_use_the_image() {
 }
 
 /// Runs the fleet controller until it has nothing more to do.
-fn settle(lab: &mut Fixture) {
+pub(super) fn settle(lab: &mut Fixture) {
     let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     for _ in 0..10 {
         for command in fleet.reconcile(Duration::ZERO, lab.clock(), &lab.state) {
@@ -51,7 +51,7 @@ fn settle(lab: &mut Fixture) {
 }
 
 /// Hosts 1 and 2 are small and in site `a`. Hosts 3 and 4 are large and in site `b`.
-fn two_shops() -> Fixture {
+pub(super) fn two_shops() -> Fixture {
     let mut lab = Fixture::new();
     for (n, size, site) in
         [(1, 8, "site=a"), (2, 8, "site=a"), (3, 64, "site=b"), (4, 64, "site=b")]

@@ -33,7 +33,7 @@ pub(super) fn secure_boot_warning(state: &State, id: VmId) -> Option<String> {
     let keys = SecureBootKeys::Microsoft2011;
     let host = state.hosts().find(|host| {
         host.platform().is_some_and(|platform| platform.secure_boot == Some(keys))
-            && vm.spec.host_labels.first_missing_in(&host.meta.labels).is_none()
+            && vm.spec.host_labels.first_missing_on_host(&host.meta.labels).is_none()
     })?;
     Some(format!("the firmware of {host} has only {keys}; {}", SecureBootKeys::OUTDATED_HINT))
 }
