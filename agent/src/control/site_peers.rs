@@ -62,8 +62,13 @@ impl SitePeers {
         let wanted = BTreeMap::from_iter(peers().map(|peer| (peer.id, peer.address)).chain(others));
         self.endpoint.identity().set_site_peers(wanted.keys().copied().collect());
         let replaced = peers().filter_map(|peer| Some((Peer::Host(peer.id), peer.rejoined_at?)));
-        self.endpoint
-            .set_revoked(RevokedSet { replaced: replaced.collect(), ..RevokedSet::default() });
+        let rejoined = site.into_iter().flat_map(|site| &site.rejoined);
+        let removed = site.into_iter().flat_map(|site| &site.removed);
+        self.endpoint.set_revoked(RevokedSet {
+            replaced: replaced.chain(rejoined.map(|(id, at)| (Peer::Host(*id), *at))).collect(),
+            peers: removed.map(|id| Peer::Host(*id)).collect(),
+            ..RevokedSet::default()
+        });
         let mut links = self.links.lock();
         links.retain(|id, link| {
             link.dialled

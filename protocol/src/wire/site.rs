@@ -1,7 +1,7 @@
 //! Messages among the hosts of a site, and what the control plane and a host tell each other about
 //! the site.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
@@ -100,6 +100,12 @@ pub struct DesiredSite {
     /// The site's remaining hosts, if this host votes on their leases.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub others: BTreeSet<HostId>,
+    /// The [`SitePeer::rejoined_at`] of those `others` that have one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rejoined: BTreeMap<HostId, Timestamp>,
+    /// Former `peers` and `others` that were removed from the cluster. Their certificates are revoked.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed: BTreeSet<HostId>,
 }
 
 /// Another host of the site.

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
+use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::vm::VmSpec;
+use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::site::{DesiredSite, SitePeer};
 
 use crate::apply::transaction::Transaction;
@@ -16,6 +18,9 @@ use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::site::SiteLedger;
 use crate::state::State;
 use crate::store::{ObjectChange, Store};
+
+/// Maximum number of removed hosts in a view of a site.
+const REMOVED_HOSTS_MAX: usize = 1_000;
 
 /// The parts of the state that standby hosts and views of sites follow, as of before a command.
 pub(crate) struct SiteInputs {
@@ -52,6 +57,7 @@ impl Transaction<'_> {
                 hosts.extend(self.hosts_with(&HostKey::Peer(id)).map(|host| host.meta.id));
                 let sites = old.into_iter().chain(new).map(Host::site_name);
                 hosts.extend(sites.flat_map(|site| self.site_voters(site)));
+                hosts.extend(old.into_iter().chain(new).flat_map(Host::lease_voters));
             }
             if old.map(|it| &it.status.lease.voters) != new.map(|it| &it.status.lease.voters) {
                 hosts.extend(old.into_iter().chain(new).flat_map(Host::lease_voters).chain([id]));
@@ -104,6 +110,10 @@ impl Transaction<'_> {
         let is_voter = voters.contains(&id);
         let members = self.hosts_in_site(name).take_while(|_| is_voter);
         let others = members.chain(self.hosts_with(&HostKey::Voter(id))).map(|it| it.meta.id);
+        let others =
+            BTreeSet::from_iter(others.filter(|other| *other != id && !ids.contains(other)));
+        let rejoined =
+            others.iter().filter_map(|other| Some((*other, *self.rejoined.get(other)?))).collect();
         let SiteSpec { failover, time_zone, link_caps, .. } = self.site_settings(name);
         Some(DesiredSite {
             name: name.to_owned(),
@@ -113,8 +123,19 @@ impl Transaction<'_> {
             witness: self.witness().installation,
             is_voter,
             peers: ids.iter().filter_map(|id| self.host(*id)).map(peer).collect(),
-            others: others.filter(|other| *other != id && !ids.contains(other)).collect(),
+            others,
+            rejoined,
+            removed: self.removed_peers(host),
         })
+    }
+
+    /// The hosts in the previous view of `host` that have been removed, until their certificates
+    /// have expired.
+    fn removed_peers(&self, host: &Host) -> BTreeSet<HostId> {
+        let Some(view) = &host.status.site else { return BTreeSet::new() };
+        let known = view.peers.iter().map(|peer| &peer.id).chain(&view.others).chain(&view.removed);
+        let removed = known.copied().filter(|id| self.revoked.contains_key(&Peer::Host(*id)));
+        removed.take(REMOVED_HOSTS_MAX).collect()
     }
 }
 

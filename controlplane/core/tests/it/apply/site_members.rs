@@ -1,10 +1,12 @@
 //! Which hosts count as members of a site.
 
-use novacron_controlplane_core::command::VmCommand;
-use novacron_protocol::Labels;
+use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::{ClusterCommand, HostCommand, Redemption, VmCommand};
+use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_protocol::{Digest, Labels};
 
-use super::sites::two_shops;
-use crate::fixture::{host, new_vm, vm};
+use super::sites::{settle, two_shops};
+use crate::fixture::{Fixture, host, new_vm, redemption, vm};
 
 #[test]
 fn the_default_site_selects_the_hosts_without_a_label() {
@@ -17,4 +19,29 @@ fn the_default_site_selects_the_hosts_without_a_label() {
     lab.apply(VmCommand::Create(new)).unwrap();
     assert!(lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).is_err());
     lab.apply(VmCommand::Place { vm: vm(1), host: host(5) }).unwrap();
+}
+
+#[test]
+fn a_voter_learns_that_any_host_of_its_site_has_rejoined_or_was_removed() {
+    let mut lab = Fixture::new();
+    for n in 1..=7 {
+        let host = lab.add_host(n, 8, 8);
+        let mut inventory = lab.state.host(host).unwrap().status.inventory.clone().unwrap();
+        inventory.labels = Labels::from_pairs(["site=a"]).unwrap();
+        lab.apply(HostCommand::SetInventory { host, inventory }).unwrap();
+    }
+    settle(&mut lab);
+    let voter = lab.state.site_voters("a")[0];
+    let view = |lab: &Fixture| lab.state.desired_set(voter).unwrap().site.unwrap();
+    let n = (1..=7).find(|n| view(&lab).others.contains(&host(*n))).unwrap();
+
+    let token = lab.token_for(50, host(n));
+    let again = Redemption { key: Digest([99; 32]), ..redemption(token, n) };
+    lab.apply(ClusterCommand::Redeem(again)).unwrap();
+    assert_eq!(view(&lab).rejoined.get(&host(n)), Some(&lab.clock()));
+
+    lab.apply(Command::delete::<HostSpec>(host(n), None)).unwrap();
+    lab.add_host(8, 8, 8);
+    settle(&mut lab);
+    assert!(!view(&lab).knows(host(n)) && view(&lab).removed.contains(&host(n)));
 }
