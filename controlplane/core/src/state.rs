@@ -519,7 +519,7 @@ impl State {
             backups: self.desired_backups(host.meta.id),
             repositories: self
                 .repositories_on(host.meta.id)
-                .map(|it| it.access().for_site(host.site()))
+                .map(|it| it.access().for_site(Some(host.site_name())))
                 .collect(),
         }))
     }

@@ -6,6 +6,7 @@ use novacron_protocol::site::status::{
     HostLossTolerance, LISTED_HOSTS_MAX, SiteHealth, SiteHost, SiteStatus,
 };
 use novacron_protocol::vm::{HaPolicy, TargetState};
+use novacron_protocol::wire::site::FailoverDisks;
 
 use crate::resources::host::Host;
 use crate::resources::vm::Vm;
@@ -22,7 +23,9 @@ impl State {
             let (mut problem, mut ha_vms) = (self.problem_of(host), 0);
             for vm in own().filter(|vm| wants_failover(vm)) {
                 let cause = self.why_unprotected(vm);
-                let is_local = vm.standby_host().is_some() && host.lease_voters().count() > 1;
+                let is_local = vm.standby_host().is_some()
+                    && host.lease_voters().count() > 1
+                    && !self.restores_over_uplink(vm, name);
                 tolerance = tolerance.min(match (&cause, is_local) {
                     (Some(_), _) => HostLossTolerance::No,
                     (None, false) => HostLossTolerance::WithUplink,
@@ -96,6 +99,13 @@ impl State {
             let standby = standby.filter(|it| it.status.lease.unready.contains(&vm.meta.id))?;
             format!("its standby {standby} lacks its image or replica, or cannot start VMs")
         })
+    }
+
+    /// Whether a takeover of `vm` reads a repository that is not known to be inside `site`.
+    fn restores_over_uplink(&self, vm: &Vm, site: &str) -> bool {
+        let disks = vm.status.standby.as_ref().map(|standby| &standby.plan.disks);
+        let Some(FailoverDisks::Backup(restore)) = disks else { return false };
+        self.repository(restore.repository).is_none_or(|it| self.location_of(it) != Some(site))
     }
 
     fn problem_of(&self, host: &Host) -> Option<String> {

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use novacron_protocol::backup::catalog::BackupState;
-use novacron_protocol::backup::repository::MaintenanceTask;
+use novacron_protocol::backup::repository::{MaintenanceTask, RepositoryLocation};
+use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::wire::site::FailoverDisks;
 use novacron_protocol::{HostId, Millis, Name, ObjectId, Timestamp};
 
@@ -71,6 +72,17 @@ impl State {
             ids.extend(self.scheduled_repositories(host));
         }
         ids.into_iter().filter_map(|id| self.repository(id))
+    }
+
+    /// The site that has the data of `repository`, as far as its settings tell. A directory that the
+    /// members maintain counts as being in the default site.
+    pub fn location_of<'a>(&'a self, repository: &'a Repository) -> Option<&'a str> {
+        let settings = &repository.spec.settings;
+        match (&settings.location, &settings.host) {
+            (RepositoryLocation::S3 { site, .. }, _) => site.as_ref().map(Name::as_str),
+            (_, Some(host)) => Some(self.host_by_name(host)?.site_name()),
+            (_, None) => Some(DEFAULT_SITE),
+        }
     }
 
     /// The public half of the age key that opens every repository and control-plane backup.
