@@ -26,6 +26,7 @@ mod schedule;
 pub mod sealed;
 pub mod selection;
 mod site;
+mod site_access;
 pub mod snapshot;
 mod standby;
 mod trash;

@@ -12,3 +12,4 @@ pub(crate) mod limits;
 pub mod oidc;
 pub(crate) mod password;
 pub(crate) mod revocation;
+pub(crate) mod site;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{FromRequestParts as _, RawPathParams, Request};
 use axum::handler::Handler;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
@@ -14,6 +14,7 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use futures_util::future::BoxFuture;
 use novacron_api::problem::PROBLEM_MEDIA_TYPE;
 use novacron_api::{ProblemCode, REQUEST_ID_HEADER};
+use novacron_controlplane_core::State;
 use novacron_controlplane_core::store::default_project;
 use novacron_daemon::trace;
 use novacron_protocol::identity::audit::RequestOrigin;
@@ -25,8 +26,9 @@ use uuid::Uuid;
 
 use super::auth::authenticate::request_key;
 use super::auth::authorize::{RouteAccess, authorize};
-use super::auth::caller::Caller;
+use super::auth::caller::{Caller, SiteAdmission};
 use super::auth::limits::RequestPermit;
+use super::auth::site::{SiteRule, authorize_by_site};
 use super::context::{Api, SharedApi};
 use super::http::body;
 use super::http::cache::{CachePolicy, ClientCache};
@@ -46,6 +48,7 @@ const RECHECK_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AccessRule {
     pub(crate) access: RouteAccess,
+    pub(crate) site: SiteRule,
     /// Whether `all_projects=true` skips authorization. The handler must then check each item, or
     /// reject the parameter.
     pub(crate) spans_projects: bool,
@@ -72,6 +75,7 @@ impl GuardedHandler {
         Self {
             rule: AccessRule {
                 access: RouteAccess::Authenticated,
+                site: SiteRule::Closed,
                 spans_projects: false,
                 streams_body: false,
                 conditional: false,
@@ -249,7 +253,11 @@ async fn admit(
         caller.project = project;
     }
     if !(rule.spans_projects && params.clone().flag("all_projects")?) {
-        check_access(api, caller, rule.access).await?;
+        // The sites of this cluster mean nothing in a peer.
+        let site = if peer.is_some() { SiteRule::Closed } else { rule.site };
+        let path = RawPathParams::from_request_parts(parts, &()).await.ok();
+        let target = path.as_ref().and_then(|it| it.iter().next()).map_or("", |(_, value)| value);
+        caller.by_site = check_access(api, caller, rule.access, site, target).await?;
     }
     // A dry run changes nothing, so it needs no audit record. Routes without dry runs reject the
     // parameter.
@@ -278,23 +286,37 @@ async fn admit(
 
 /// Authorizes a request, and only then charges it to its project's rate limit, so that outsiders
 /// cannot use up that limit.
-async fn check_access(api: &Api, caller: &Caller, access: RouteAccess) -> Result<(), ApiError> {
+async fn check_access(
+    api: &Api,
+    caller: &Caller,
+    access: RouteAccess,
+    site: SiteRule,
+    target: &str,
+) -> Result<Option<SiteAdmission>, ApiError> {
+    let decide = |state: &State| match authorize(state, caller, access) {
+        Ok(()) => Ok(None),
+        Err(denial) => authorize_by_site(state, caller, access, site, target, denial).map(Some),
+    };
     let mut state = api.cluster.state();
-    if let Err(denial) = authorize(&state, caller, access) {
+    let mut decision = decide(&state);
+    if let Err(denial) = decision {
         // This member may not have applied a new project or binding yet.
         let latest = Box::pin(api.cluster.read(Consistency::Linearizable));
         let Ok(Ok(latest)) = tokio::time::timeout(RECHECK_TIMEOUT, latest).await else {
             return Err(denial);
         };
         state = latest.state;
-        authorize(&state, caller, access)?;
+        decision = decide(&state);
     }
+    let by_site = decision?;
+    // A site's users can list any project, also one that has nothing in their site.
     if access.in_project()
+        && by_site != Some(SiteAdmission::List)
         && let Some(project) = state.project(caller.project.as_str())
     {
         api.limits.admit_project(project)?;
     }
-    Ok(())
+    Ok(by_site)
 }
 
 fn accepts_html(request: &Parts) -> bool {

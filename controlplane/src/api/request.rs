@@ -68,7 +68,11 @@ impl FromRequestParts<SharedApi> for RequestContext {
         let Some((caller, params)) = parts.extensions.remove::<(Caller, QueryParams)>() else {
             return Err(ApiError::internal("a public route's handler needs an authenticated user"));
         };
-        let target = path.iter().next().map_or("", |(_, value)| value).to_owned();
+        let target = match caller.site_target() {
+            // A concurrent rename must not substitute an object of another site.
+            Some(id) => id.to_string(),
+            None => path.iter().next().map_or("", |(_, value)| value).to_owned(),
+        };
         let expected = if parts.method == Method::GET { None } else { if_match(&parts.headers)? };
         let verb = match parts.method {
             Method::GET | Method::HEAD => Verb::Read,
@@ -92,12 +96,14 @@ impl RequestContext {
     /// need a cluster-wide permission, which the middleware has not checked.
     pub(crate) fn find<'a, S: Kind>(&self, state: &'a State) -> Result<&'a Object<S>, ApiError> {
         let kind = S::KIND.access();
+        let is_admitted =
+            |object: &Object<S>| self.caller.site_target() == Some(S::resource_id(object.meta.id));
         let is_visible = |object: &Object<S>| match S::project(object) {
             Some(project) => project == self.project(),
-            None => self.caller.may(state, Verb::Read, kind, None),
+            None => is_admitted(object) || self.caller.may(state, Verb::Read, kind, None),
         };
         let object = find::visible::<S>(state, self.project().as_str(), &self.target, is_visible)?;
-        if S::IN_PROJECT && S::project(object).is_none() {
+        if S::IN_PROJECT && S::project(object).is_none() && !is_admitted(object) {
             self.caller.require(state, self.verb, kind, None)?;
         }
         Ok(object)

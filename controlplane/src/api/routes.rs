@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use utoipa::openapi::{OpenApi, RefOr, Schema};
 
 use super::auth::authorize::RouteAccess;
+use super::auth::site::SiteRule;
 use super::context::SharedApi;
 use super::dashboard;
 use super::middleware::{GuardedHandler, method_not_allowed};
@@ -163,6 +164,7 @@ impl RouteGroup {
                 other => other,
             });
             route.handler.rule.access = access;
+            route.handler.rule.site = SiteRule::of(&route.method, &route.path);
             route.handler.rule.spans_projects =
                 verb == Verb::Read && access.in_project() && !route.path.contains('{');
             self.routes.push(route);

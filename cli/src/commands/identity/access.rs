@@ -55,10 +55,11 @@ pub(crate) struct RoleArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BindingCommand {
-    /// Give a role to a user or group, in one project or cluster-wide
+    /// Give a role to a user or group, in one project, in one site or cluster-wide
     #[command(after_help = "Examples:
   novacron binding create ann-admin --role admin --user ann --project shop
-  novacron binding create ops --role operator --group oidc:ops --cluster-wide")]
+  novacron binding create ops --role operator --group oidc:ops --cluster-wide
+  novacron binding create shop-12-staff --role operator --group oidc:shop-12 --site shop-12")]
     Create {
         /// Name of the binding
         name: Name,
@@ -74,6 +75,9 @@ pub(crate) enum BindingCommand {
         /// Grant the role for the cluster and all projects
         #[arg(long)]
         cluster_wide: bool,
+        /// Grant the role only for reading and operating this site, in all projects
+        #[arg(long, conflicts_with = "cluster_wide")]
+        site: Option<Name>,
     },
     /// List bindings
     List {
@@ -114,6 +118,14 @@ struct ListedRule {
 struct ListedPermissions {
     cluster: Vec<ListedRule>,
     project: Vec<ListedRule>,
+    #[serde(default)]
+    sites: Vec<ListedSite>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ListedSite {
+    site: String,
+    rules: Vec<ListedRule>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -158,13 +170,13 @@ pub(crate) fn run_role(invocation: &Invocation, command: RoleCommand) -> CliResu
 
 pub(crate) fn run_binding(invocation: &Invocation, command: BindingCommand) -> CliResult {
     match command {
-        BindingCommand::Create { name, role, user, group, cluster_wide } => {
+        BindingCommand::Create { name, role, user, group, cluster_wide, site } => {
             let subject = match user {
                 Some(name) => BindingSubject::User { name },
                 None => BindingSubject::Group { name: group.unwrap_or_default() },
             };
             let manifest =
-                ResourceManifest::new(name, BindingInput { subject, role, cluster_wide });
+                ResourceManifest::new(name, BindingInput { subject, role, cluster_wide, site });
             let created: JsonResponse<BindingView> =
                 invocation.client()?.post("/bindings", &manifest)?;
             let text = format!("binding {} is created ({})\n", manifest.name, scope(&created.view));
@@ -193,9 +205,13 @@ pub(crate) fn can_i(invocation: &Invocation, args: &CanIArgs) -> CliResult {
     }
     let held = client.get::<ListedPermissions>("/auth/permissions")?;
     let mut table = Table::new(&["SCOPE", "VERBS", "KINDS"]);
-    for (scope, rules) in [("cluster", &held.view.cluster), ("project", &held.view.project)] {
+    let ListedPermissions { cluster, project, sites } = &held.view;
+    let scopes = [("cluster".to_owned(), cluster), ("project".to_owned(), project)].into_iter();
+    for (scope, rules) in
+        scopes.chain(sites.iter().map(|it| (format!("site {}", it.site), &it.rules)))
+    {
         for ListedRule { verbs, kinds } in rules {
-            table.row(vec![Cell::new(scope), Cell::new(join(verbs)), Cell::new(join(kinds))]);
+            table.row(vec![Cell::new(&scope), Cell::new(join(verbs)), Cell::new(join(kinds))]);
         }
     }
     output.show(&held.value, || Ok(output.table_or(&table, "no permissions in this project")))
@@ -240,6 +256,9 @@ fn list_bindings(invocation: &Invocation, bindings: &[BindingView]) -> String {
 }
 
 fn scope(binding: &BindingView) -> String {
+    if let Some(site) = &binding.spec.site {
+        return format!("site {site}");
+    }
     match binding.spec.cluster_wide {
         true => "cluster-wide".to_owned(),
         false => format!("project {}", binding.meta.project),

@@ -7,7 +7,7 @@ use novacron_protocol::{Name, UserId};
 
 use super::State;
 use crate::resources::identity::access::{
-    BindingKey, BuiltInRole, Credential, Permissions, Principal, Subject,
+    BindingKey, BindingSpec, BuiltInRole, Credential, Permissions, Principal, Subject,
 };
 use crate::resources::user::UserSpec;
 use crate::store::DEFAULT_PROJECT;
@@ -88,6 +88,12 @@ impl State {
         })
     }
 
+    /// Like [`Self::granted_by`], for a binding that is stored in `project`.
+    pub fn granted_by_binding(&self, spec: &BindingSpec, project: &Name) -> Option<Permissions> {
+        let granted = self.granted_by(&spec.role, (!spec.is_of_cluster()).then_some(project))?;
+        Some(if spec.site.is_some() { granted.within_site() } else { granted })
+    }
+
     /// Whether `who` holds every permission that `user` would have with `spec` if enabled.
     pub fn holds_rights_of(&self, who: &Principal, user: UserId, spec: &UserSpec) -> bool {
         let holds = |wanted: Permissions, project: Option<&Name>| {
@@ -103,8 +109,8 @@ impl State {
             .flat_map(|subject| self.resources.bindings.with_key(&BindingKey::Subject(subject)));
         holds(own_role(spec), None)
             && bindings.all(|binding| {
-                let project = binding.applies_in();
-                holds(self.granted_by(&binding.spec.role, project).unwrap_or_default(), project)
+                let granted = self.granted_by_binding(&binding.spec, &binding.meta.project);
+                holds(granted.unwrap_or_default(), binding.applies_in())
             })
     }
 }
@@ -113,6 +119,6 @@ fn own_role(user: &UserSpec) -> Permissions {
     user.role.map_or(Permissions::NONE, |role| BuiltInRole::from(role).permissions())
 }
 
-fn subjects(user: UserId, groups: &[String]) -> impl Iterator<Item = Subject> {
+pub(super) fn subjects(user: UserId, groups: &[String]) -> impl Iterator<Item = Subject> {
     groups.iter().cloned().map(Subject::Group).chain([Subject::User(user)])
 }

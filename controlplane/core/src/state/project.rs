@@ -15,7 +15,7 @@ use crate::outcome::{Rejection, RejectionCode};
 use crate::resources::ResourceId;
 use crate::resources::event::{Event, EventKind};
 use crate::resources::host::Host;
-use crate::resources::identity::access::Principal;
+use crate::resources::identity::access::{Permissions, Principal};
 use crate::resources::identity::project::{DEFAULT_PROJECT_ID, Project};
 use crate::resources::pool::StoragePool;
 use crate::resources::vm::{Vm, VmKey};
@@ -83,9 +83,12 @@ impl State {
                 event.kind,
                 EventKind::AccessRefused | EventKind::HostDrainStopped | EventKind::OperationEnded
             );
-        let permissions = self.permissions(who, project);
-        let reads = |kind| permissions.contains(Verb::Read, kind);
-        reads(AccessKind::Events) && reads(kind) && (!may_name_any_vm || reads(AccessKind::Vms))
+        let suffices = |permissions: Permissions| {
+            let reads = |kind| permissions.contains(Verb::Read, kind);
+            reads(AccessKind::Events) && reads(kind) && (!may_name_any_vm || reads(AccessKind::Vms))
+        };
+        suffices(self.permissions(who, project))
+            || event.object.is_some_and(|object| suffices(self.site_permissions(who, object)))
     }
 
     /// Checks that the quota allows storing the new or edited `vm`. `detaching` is the size of the

@@ -121,6 +121,7 @@ references! {
     // Whatever outlived its role would get the permissions of a later role with that name.
     Binding(bindings) {
         Role: Refuse if |binding, role| binding.spec.role == *role.name,
+        Site: Refuse if |binding, site| binding.spec.site.as_ref() == Some(site.name),
         User: Cascade if |binding, user| {
             matches!(binding.spec.subject, Subject::User(id) if user.id == ResourceId::User(id))
         },

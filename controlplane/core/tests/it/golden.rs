@@ -187,8 +187,12 @@ fn add_identity_objects(lab: &mut Fixture) {
     let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
     let key = DataKey { id: 1, fingerprint: Digest([1; 32]), wrapped, created_at: lab.clock() };
     let rules = vec![PermissionRule { verbs: vec![Verb::Read], kinds: vec![AccessKind::Vms] }];
-    let binding =
-        BindingSpec { subject: Subject::User(user()), role: name("support"), cluster_wide: false };
+    let binding = BindingSpec {
+        subject: Subject::User(user()),
+        role: name("support"),
+        cluster_wide: false,
+        site: None,
+    };
     let proof = LoginProof::Password { revision: 0, totp_step: None };
     let refresh = RefreshDigests { family: Digest([1; 32]), single_use: Digest([2; 32]) };
     let login = NewLogin { id: object(83), user: user(), proof, address: None, refresh };

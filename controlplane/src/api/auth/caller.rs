@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{Actor, RequestKey};
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::identity::access::{
     Credential, Permissions, Principal, added_host_powers,
 };
@@ -32,6 +33,17 @@ pub(crate) struct Caller {
     pub(crate) audited: Arc<AtomicBool>,
     /// The peer to which the request was forwarded, for its audit record.
     pub(crate) forwarded_to: Arc<OnceLock<Name>>,
+    /// Set if only a role in a site has authorized the request.
+    pub(crate) by_site: Option<SiteAdmission>,
+}
+
+/// What a role in a site lets a request do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SiteAdmission {
+    /// List the objects of the caller's sites. The handler must check each one.
+    List,
+    /// Act on this object, which the request's path names.
+    Object(ResourceId),
 }
 
 impl Caller {
@@ -39,7 +51,17 @@ impl Caller {
         let user = principal.user;
         let actor = Actor::User { id: user, name: principal.name.clone() };
         let (audited, forwarded_to) = Default::default();
-        Self { user, actor, request: None, principal, project, origin, audited, forwarded_to }
+        Self {
+            user,
+            actor,
+            request: None,
+            principal,
+            project,
+            origin,
+            audited,
+            forwarded_to,
+            by_site: None,
+        }
     }
 
     /// The peer cluster that forwarded the request, if any.
@@ -59,6 +81,30 @@ impl Caller {
         project: Option<&Name>,
     ) -> bool {
         state.allows(&self.principal, verb, kind, project)
+    }
+
+    /// Whether the caller has a permission in the site of `object`.
+    pub(crate) fn may_in_site_of(
+        &self,
+        state: &State,
+        verb: Verb,
+        kind: AccessKind,
+        object: ResourceId,
+    ) -> bool {
+        state.site_permissions(&self.principal, object).contains(verb, kind)
+    }
+
+    /// The object for which a role in its site has authorized the request.
+    pub(crate) fn site_target(&self) -> Option<ResourceId> {
+        match self.by_site? {
+            SiteAdmission::Object(id) => Some(id),
+            SiteAdmission::List => None,
+        }
+    }
+
+    /// Whether the caller has a permission in the site that [`Self::site_target`] is in now.
+    pub(crate) fn may_at_target(&self, state: &State, verb: Verb, kind: AccessKind) -> bool {
+        self.site_target().is_some_and(|id| self.may_in_site_of(state, verb, kind, id))
     }
 
     /// Fails with 403 unless [`Self::may`] is true.

@@ -30,6 +30,7 @@ pub(crate) async fn revoked(
 ) {
     let allowed = move |state: &State, caller: &Caller| {
         caller.may(state, verb, kind, kind.in_project().then_some(&caller.project))
+            || caller.may_at_target(state, verb, kind)
     };
     revoked_unless(cluster, clock, caller, allowed).await;
 }

@@ -73,9 +73,13 @@ impl<Id: Copy + FromStr + Display> ListQuery<Id> {
     ) -> Page<S::View> {
         let objects = objects.filter(|it| self.matches(&it.meta.name, &it.meta.labels));
         let objects = objects.filter(|it| {
-            !S::IN_PROJECT
-                || ((self.all_projects || it.meta.project == *ctx.project())
-                    && ctx.caller.may(&read.state, Verb::Read, S::ACCESS, S::project(it)))
+            let (caller, state, id) = (&ctx.caller, &read.state, S::resource_id(it.meta.id));
+            let is_in_site = || caller.may_in_site_of(state, Verb::Read, S::ACCESS, id);
+            if !S::IN_PROJECT {
+                return caller.by_site.is_none() || is_in_site();
+            }
+            (self.all_projects || it.meta.project == *ctx.project())
+                && (caller.may(state, Verb::Read, S::ACCESS, S::project(it)) || is_in_site())
         });
         let view = |object: &Object<S>| S::view(&ctx.api, &read.state, object);
         self.page.collect(objects, |it| it.meta.id, view)

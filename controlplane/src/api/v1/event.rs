@@ -80,6 +80,9 @@ async fn read(
         let allowed = move |state: &State, caller: &Caller| {
             spans_projects
                 || caller.may(state, Verb::Read, AccessKind::Events, Some(&caller.project))
+                || state
+                    .permissions_in_any_site(&caller.principal)
+                    .contains(Verb::Read, AccessKind::Events)
         };
         let revoked =
             revoked_unless(ctx.api.cluster.clone(), ctx.api.clock, ctx.caller.clone(), allowed);

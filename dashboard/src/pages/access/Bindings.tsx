@@ -136,7 +136,10 @@ export function Bindings({ project }: { project?: string }) {
             { header: "Role", cell: ({ spec }) => spec.role },
             {
               header: "Scope",
-              cell: ({ spec, project }) => (spec.cluster_wide ? "Cluster-wide" : project),
+              cell: ({ spec, project }) => {
+                if (spec.site) return `Site ${spec.site}`;
+                return spec.cluster_wide ? "Cluster-wide" : project;
+              },
             },
             { header: "Name", secondary: true, cell: (binding) => binding.name },
           ]}

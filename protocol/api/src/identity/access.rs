@@ -46,6 +46,10 @@ pub struct BindingInput {
     /// the project `default`.
     #[serde(default)]
     pub cluster_wide: bool,
+    /// The site whose hosts, VMs, networks and storage the role may read and operate, in all
+    /// projects. Such a binding is not `cluster_wide`, and must be created in the project `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
 }
 
 /// The assignment of a role to a user or group.
@@ -69,4 +73,14 @@ pub struct PermissionsView {
     pub cluster: Vec<PermissionRule>,
     /// The caller's permissions in the requested project, including the cluster-wide ones.
     pub project: Vec<PermissionRule>,
+    /// The caller's further permissions in single sites.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<SitePermissions>,
+}
+
+/// The permissions that bindings in one site grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SitePermissions {
+    pub site: Name,
+    pub rules: Vec<PermissionRule>,
 }

@@ -24,14 +24,26 @@ impl Lifecycle for RoleSpec {
 
 impl Lifecycle for BindingSpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
-        let Self { subject, role, cluster_wide } = &new.spec;
-        if *cluster_wide && new.project.as_str() != DEFAULT_PROJECT {
-            let message = format!("a cluster-wide binding must be in project {DEFAULT_PROJECT}");
-            return Err(Rejection::invalid("cluster_wide", message));
+        let Self { subject, role, cluster_wide, site } = &new.spec;
+        if *cluster_wide && site.is_some() {
+            return Err(Rejection::invalid("site", "a binding in a site cannot be cluster-wide"));
         }
+        if new.spec.is_of_cluster() && new.project.as_str() != DEFAULT_PROJECT {
+            let (field, noun) = match site {
+                Some(_) => ("site", "a binding in a site"),
+                None => ("cluster_wide", "a cluster-wide binding"),
+            };
+            let message = format!("{noun} must be in project {DEFAULT_PROJECT}");
+            return Err(Rejection::invalid(field, message));
+        }
+        site.iter().try_for_each(|site| tx.require_site(site))?;
         let project = (!cluster_wide).then_some(&new.project);
-        let scope = project.map_or("cluster-wide".to_owned(), |it| format!("in project {it}"));
-        let Some(granted) = tx.granted_by(role, project) else {
+        let (scope, key) = match (site, project) {
+            (Some(site), _) => (format!("in site {site}"), BindingKey::Site(site.clone())),
+            (None, Some(it)) => (format!("in project {it}"), BindingKey::Scope(Some(it.clone()))),
+            (None, None) => ("cluster-wide".to_owned(), BindingKey::Scope(None)),
+        };
+        let Some(granted) = tx.granted_by_binding(&new.spec, &new.project) else {
             return Err(Rejection::not_found(format!("role {role}")).on("role"));
         };
         if granted == Permissions::NONE {
@@ -41,7 +53,7 @@ impl Lifecycle for BindingSpec {
             Subject::User(id) => tx.resources.users.require(*id)?.to_string(),
             Subject::Group(name) => format!("group {name}"),
         };
-        let count = tx.resources.bindings.ids_with_key(&BindingKey::Scope(project.cloned())).len();
+        let count = tx.resources.bindings.ids_with_key(&key).len();
         check_limit(count, BINDINGS_PER_SCOPE_MAX, format_args!("bindings {scope}"))?;
         tx.create(new, format!("binding {} created: {subject} has role {role} {scope}", new.name))
     }

@@ -9,6 +9,7 @@ use novacron_protocol::network::NetworkPort;
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::scheduling::policy::SchedulingPolicySpec;
+use novacron_protocol::site::SiteSpec;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::VmSpec;
@@ -174,7 +175,12 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
         }
         K::Binding => put(
             state,
-            BindingSpec { subject: Subject::User(parse(ID)), role: x, cluster_wide: true },
+            BindingSpec {
+                subject: Subject::User(parse(ID)),
+                role: x.clone(),
+                cluster_wide: false,
+                site: Some(x),
+            },
             |()| {},
         ),
         K::ApiToken => {
@@ -194,6 +200,7 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
             put(state, ImageSpec { boot, size: ByteCount(1) }, |_| {})
         }
         K::SchedulingPolicy => put(state, SchedulingPolicySpec::default(), |()| {}),
+        K::Site => put(state, SiteSpec::default(), |()| {}),
         K::Project => put(state, ProjectSpec::default(), |_| {}),
         K::Secret => put(state, SecretSpec { value: sealed }, |()| {}),
         K::Role => put(state, RoleSpec { rules: Vec::new() }, |()| {}),

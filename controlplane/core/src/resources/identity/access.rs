@@ -55,6 +55,16 @@ pub struct BindingSpec {
     pub role: Name,
     /// Whether the role applies to the cluster and all projects instead of the binding's project.
     pub cluster_wide: bool,
+    /// The site for whose objects the role applies instead, in all projects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
+}
+
+impl BindingSpec {
+    /// Whether the binding belongs to the cluster instead of a project.
+    pub fn is_of_cluster(&self) -> bool {
+        self.cluster_wide || self.site.is_some()
+    }
 }
 
 /// Index keys of bindings. A project of `None` stands for cluster-wide.
@@ -63,6 +73,9 @@ pub enum BindingKey {
     Grant(Subject, Option<Name>),
     Subject(Subject),
     Scope(Option<Name>),
+    /// A binding in a site has this key instead of `Grant`, and `Site` instead of `Scope`.
+    SiteGrant(Subject, String),
+    Site(Name),
 }
 
 impl Spec for BindingSpec {
@@ -78,8 +91,19 @@ impl Spec for BindingSpec {
         binding.applies_in()
     }
 
+    fn version(&self) -> Version {
+        if self.site.is_some() { Version::FEDERATION } else { Self::SINCE }
+    }
+
     fn keys(binding: &Binding) -> Vec<BindingKey> {
         let (subject, project) = (binding.spec.subject.clone(), binding.applies_in().cloned());
+        if let Some(site) = &binding.spec.site {
+            return vec![
+                BindingKey::SiteGrant(subject.clone(), site.to_string()),
+                BindingKey::Subject(subject),
+                BindingKey::Site(site.clone()),
+            ];
+        }
         vec![
             BindingKey::Grant(subject.clone(), project.clone()),
             BindingKey::Subject(subject),
@@ -89,9 +113,9 @@ impl Spec for BindingSpec {
 }
 
 impl Binding {
-    /// The project in which the role applies, or `None` if it applies cluster-wide.
+    /// The project in which the role applies, or `None` if it applies cluster-wide or in a site.
     pub fn applies_in(&self) -> Option<&Name> {
-        (!self.spec.cluster_wide).then_some(&self.meta.project)
+        (!self.spec.is_of_cluster()).then_some(&self.meta.project)
     }
 }
 

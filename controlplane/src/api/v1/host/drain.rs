@@ -38,8 +38,10 @@ pub(crate) async fn drain(
     OptionalJson(request): OptionalJson<DrainHost>,
 ) -> ApiResult {
     // The plan and the progress of a drain name the VMs and volumes of all projects.
-    for kind in [AccessKind::Vms, AccessKind::Volumes] {
-        ctx.caller.require(&ctx.api.cluster.state(), Verb::Read, kind, None)?;
+    if !ctx.caller.may_at_target(&ctx.api.cluster.state(), Verb::Read, AccessKind::Vms) {
+        for kind in [AccessKind::Vms, AccessKind::Volumes] {
+            ctx.caller.require(&ctx.api.cluster.state(), Verb::Read, kind, None)?;
+        }
     }
     let dry_run = ctx.params.flag("dry_run")?;
     check_bounds("", &request)?;

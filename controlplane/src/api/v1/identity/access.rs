@@ -3,7 +3,7 @@
 pub(crate) mod binding;
 pub(crate) mod role;
 
-use novacron_api::identity::access::{AccessDecision, PermissionsView};
+use novacron_api::identity::access::{AccessDecision, PermissionsView, SitePermissions};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 
 use crate::api::http::extract::bad_param;
@@ -47,5 +47,8 @@ async fn permissions(mut ctx: RequestContext) -> ApiResult {
         false => Vec::new(),
     };
     let cluster = state.permissions(who, None).to_rules();
-    Ok(ApiResponse::ok(&PermissionsView { cluster, project }).read_from(&read))
+    let sites = state.permissions_by_site(who).into_iter();
+    let sites =
+        sites.map(|(site, held)| SitePermissions { site, rules: held.to_rules() }).collect();
+    Ok(ApiResponse::ok(&PermissionsView { cluster, project, sites }).read_from(&read))
 }

@@ -5,6 +5,7 @@ use novacron_api::migration::{MigrateVm, MigrationPlan, MigrationView, ResolveMi
 use novacron_api::vm::{PlacementExplanation, VmAccepted};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::VmCommand;
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::vm::cluster_move::{MoveCommand, MovePhase};
 use novacron_controlplane_core::resources::vm::migration::Phase;
@@ -50,6 +51,22 @@ pub(crate) async fn start(
     let read = ctx.read_latest().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?.meta.id;
     let to = find::host_id(&read.state, request.to.as_deref())?;
+    if ctx.caller.by_site.is_some() {
+        let is_own = |host| {
+            ctx.caller.may_in_site_of(
+                &read.state,
+                Verb::Write,
+                AccessKind::Vms,
+                ResourceId::Host(host),
+            )
+        };
+        if let Some(name) = request.to.as_deref().filter(|_| !to.is_some_and(is_own)) {
+            return Err(find::missing("host", name));
+        }
+        if request.to_cluster.is_some() {
+            ctx.caller.require(&read.state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
+        }
+    }
     // The destination may not be chosen yet, so every host must be able to get its desired state.
     // Members share their keys, so this member's locked keys stand for the leader's.
     if !ctx.api.keyring.locked_keys(&read.state).withheld_hosts(&read.state).is_empty() {

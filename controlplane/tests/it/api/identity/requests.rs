@@ -165,6 +165,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
             manifest(json!({ "peer": "sample", "vms": [{ "name": "sample" }] }))
         }
         "/vms/{vm}/migration/resolve" => json!({ "owner": "here" }),
+        "/sites/{site}" => manifest(json!({})),
         "/tokens" => json!({ "role": "host" }),
         "/ha/disarm" | "/hosts/{host}/cordon" => json!({ "reason": "sample" }),
         "/instance-groups/{instance-group}" => {

@@ -1,7 +1,10 @@
-//! Tests of the permissions on sites.
+//! Tests of the permissions on sites, and of roles in one site.
 
+use novacron_protocol::ImageId;
+use novacron_protocol::vm::VmState;
 use serde_json::{Value, json};
 
+use super::requests::{Targets, samples};
 use crate::api::fixture::{TestMember, TestResponse};
 
 fn send(member: &TestMember, token: &str, line: &str, body: Option<Value>) -> TestResponse {
@@ -27,4 +30,143 @@ fn only_admins_change_sites_and_move_hosts_between_them() {
     call("PUT /hosts/h1", moved()).expect(403);
     member.call("PUT", "/hosts/h1", moved()).expect(200);
     call("PUT /hosts/h1", moved()).expect(200);
+}
+
+/// Builds the sites `near` and `far`. Each has a host, a VM, a network and a pool of its own name.
+fn two_sites() -> (TestMember, ImageId) {
+    let member = TestMember::start();
+    let image = member.image("tiny");
+    for site in ["near", "far"] {
+        member.post("/sites", manifest(site, &json!({}))).expect(201);
+        let (host, labels) = (member.host(site), json!({ "site": site }));
+        member.call("PUT", &format!("/hosts/{site}"), Some(manifest(site, &labels))).expect(200);
+        member.run_vm(member.create_vm(site, image), host, VmState::Running);
+        let network = json!({ "link": { "type": "vxlan" }, "host_selector": labels });
+        member.post("/networks", manifest(site, &network)).expect(201);
+        let backend = json!({ "kind": "shared-directory", "path": "/mnt/vms" });
+        let pool = json!({ "backend": backend, "host_labels": labels });
+        member.post("/pools", manifest(site, &pool)).expect(201);
+    }
+    (member, image)
+}
+
+fn site_binding(user: &str, role: &str, site: &str) -> Value {
+    let spec = json!({ "subject": { "kind": "user", "name": user }, "role": role, "site": site });
+    manifest(&format!("{user}-{site}"), &spec)
+}
+
+/// Creates a user with `role` in the site `near`, and returns their token.
+fn site_user(member: &TestMember, name: &str, role: &str) -> String {
+    let token = member.unbound_user(name);
+    member.post("/bindings", site_binding(name, role, "near")).expect(201);
+    token
+}
+
+/// The site's part of the permission matrix. Any change to it is a change to users' permissions.
+#[test]
+fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
+    let (member, image) = two_sites();
+    let ann = site_user(&member, "ann", "admin");
+    let targets = Targets { project: "default", image, object: &|_| "far".to_owned() };
+    let mut open = Vec::new();
+    for sample in samples(&member, &targets).into_iter().filter(|it| it.permission.contains(' ')) {
+        let TestResponse { status, body, .. } = sample.send(&member, &ann);
+        let text = String::from_utf8_lossy(&body);
+        match status {
+            403 => continue,
+            404 => assert!(sample.route.contains('{'), "{sample:?}: {text}"),
+            _ => assert!(status == 200 && !text.contains("far"), "{sample:?}: {status} {text}"),
+        }
+        open.push(format!("{} {}", sample.method, sample.route));
+    }
+    insta::assert_snapshot!(open.join("\n"), @r"
+    GET /events
+    GET /hosts
+    GET /hosts/{host}
+    POST /hosts/{host}/confirm-down
+    POST /hosts/{host}/cordon
+    POST /hosts/{host}/drain
+    POST /hosts/{host}/uncordon
+    GET /networks
+    GET /networks/{network}
+    GET /operations
+    GET /operations/{operation}
+    GET /pools
+    GET /pools/{pool}
+    GET /sites
+    GET /sites/{site}
+    GET /vms
+    GET /vms/{vm}
+    GET /vms/{vm}/console
+    GET /vms/{vm}/exec
+    POST /vms/{vm}/exec
+    GET /vms/{vm}/file
+    PUT /vms/{vm}/file
+    GET /vms/{vm}/guest
+    POST /vms/{vm}/migrate
+    GET /vms/{vm}/migration
+    POST /vms/{vm}/pause
+    POST /vms/{vm}/reset
+    POST /vms/{vm}/restart
+    POST /vms/{vm}/resume
+    GET /vms/{vm}/screenshot
+    GET /vms/{vm}/serial
+    POST /vms/{vm}/start
+    POST /vms/{vm}/stop
+    GET /vms/{vm}/vnc
+    ");
+}
+
+#[test]
+fn the_operator_of_a_site_operates_it_and_cannot_cross_into_another() {
+    let (member, _) = two_sites();
+    let (ann, bob) = (site_user(&member, "ann", "operator"), site_user(&member, "bob", "viewer"));
+    let call = |line: &str, body| send(&member, &ann, line, body);
+    for plural in ["sites", "hosts", "vms", "networks", "pools"] {
+        for query in ["", "?all_projects=true"] {
+            let items =
+                call(&format!("GET /{plural}{query}"), None).expect(200).json["items"].take();
+            assert_eq!((&items[0]["name"], &items[1]), (&json!("near"), &Value::Null), "{plural}");
+        }
+        call(&format!("GET /{plural}/near"), None).expect(200);
+        let far = member.get(&format!("/{plural}/far")).expect(200).json["id"].take();
+        call(&format!("GET /{plural}/{}", far.as_str().unwrap()), None).expect(404);
+    }
+    call("POST /vms/near/migrate", Some(json!({ "to": "far" }))).expect(404);
+    call("POST /vms/near/start?cluster=west", None).expect(403);
+    call("PUT /hosts/near", Some(manifest("near", &json!({ "site": "far" })))).expect(403);
+    call("POST /bindings", Some(site_binding("ann", "operator", "far"))).expect(403);
+    send(&member, &bob, "POST /vms/near/stop", None).expect(403);
+
+    for (vm, status) in [("near", 200), ("far", 404)] {
+        let token = if vm == "near" { &ann } else { &member.admin };
+        let stop = send(&member, token, &format!("POST /vms/{vm}/stop"), None).expect(202).json;
+        let operation = stop["operation"]["id"].as_str().unwrap();
+        call(&format!("GET /operations/{operation}"), None).expect(status);
+    }
+    let drain = call("POST /hosts/near/drain", None).expect(202).json;
+    call(&format!("GET /operations/{}", drain["operation"]["id"].as_str().unwrap()), None)
+        .expect(200);
+    assert!(call("GET /events", None).expect(200).json.to_string().contains("VM near"));
+
+    // Reading a site does not lend it the permissions of another.
+    member.post("/bindings", site_binding("ann", "viewer", "far")).expect(201);
+    call("GET /vms/far", None).expect(200);
+    call("POST /vms/far/start", None).expect(403);
+    member.call("DELETE", "/bindings/ann-far", None).expect(204);
+
+    member
+        .call("PUT", "/hosts/near", Some(manifest("near", &json!({ "site": "far" }))))
+        .expect(200);
+    call("GET /vms/near", None).expect(404);
+    member.call("DELETE", "/sites/near", None).expect(409);
+}
+
+#[test]
+fn the_admin_of_a_project_cannot_grant_or_see_a_role_in_a_site() {
+    let (member, _) = two_sites();
+    let ann = member.project_user("ann", "default", "admin");
+    site_user(&member, "bob", "viewer");
+    send(&member, &ann, "POST /bindings", Some(site_binding("ann", "viewer", "near"))).expect(403);
+    send(&member, &ann, "GET /bindings/bob-near", None).expect(404);
 }

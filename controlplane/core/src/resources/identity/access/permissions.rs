@@ -53,6 +53,21 @@ impl Permissions {
         self & *GRANTABLE
     }
 
+    /// Keeps the permissions that a binding in a site can grant.
+    #[must_use]
+    pub fn within_site(self) -> Self {
+        use AccessKind as K;
+        static GRANTABLE: LazyLock<Permissions> = LazyLock::new(|| {
+            Permissions::matching(|verb, kind| match kind {
+                K::Vms => matches!(verb, Verb::Read | Verb::Write | Verb::Connect),
+                K::Hosts => matches!(verb, Verb::Read | Verb::Write),
+                K::Sites | K::Networks | K::Pools | K::Operations | K::Events => verb == Verb::Read,
+                _ => false,
+            })
+        });
+        self & *GRANTABLE
+    }
+
     /// Keeps the permissions that a peer cluster can have. Bindings and schedules would outlive the
     /// peering, and the audit log names this cluster's users.
     pub(crate) fn for_peers(self) -> Self {

@@ -27,6 +27,7 @@ pub(crate) fn group() -> RouteGroup {
         subject: BindingSubject::Group { name: "oidc:support".to_owned() },
         role: "viewer".parse().expect("built-in roles have valid names"),
         cluster_wide: false,
+        site: None,
     };
     crud::group::<BindingSpec>().with([
         crud::list::<BindingSpec>(),
@@ -43,7 +44,7 @@ impl ApiKind for BindingSpec {
     type View = BindingView;
 
     fn view(_: &Api, state: &State, binding: &Binding) -> BindingView {
-        let Self { subject, role, cluster_wide } = binding.spec.clone();
+        let Self { subject, role, cluster_wide, site } = binding.spec.clone();
         let subject = match subject {
             Subject::Group(name) => BindingSubject::Group { name },
             Subject::User(id) => BindingSubject::User {
@@ -53,7 +54,7 @@ impl ApiKind for BindingSpec {
                 },
             },
         };
-        let spec = BindingInput { subject, role, cluster_wide };
+        let spec = BindingInput { subject, role, cluster_wide, site };
         BindingView { meta: view::meta(&binding.meta), spec }
     }
 }
@@ -120,9 +121,9 @@ fn authorize(
     verb: Verb,
     spec: &BindingSpec,
 ) -> Result<(), ApiError> {
-    let project = (!spec.cluster_wide).then_some(ctx.project());
+    let project = (!spec.is_of_cluster()).then_some(ctx.project());
     ctx.caller.require(state, verb, AccessKind::Bindings, project)?;
-    let Some(granted) = state.granted_by(&spec.role, project) else {
+    let Some(granted) = state.granted_by_binding(spec, ctx.project()) else {
         return Err(ApiError::invalid("/spec/role", format!("there is no role {}", spec.role)));
     };
     ctx.caller.require_grantable(state, granted, project)
@@ -143,5 +144,10 @@ fn resolve(
         }
         BindingSubject::Group { name } => Subject::Group(name),
     };
-    Ok(BindingSpec { subject, role: input.role, cluster_wide: input.cluster_wide })
+    Ok(BindingSpec {
+        subject,
+        role: input.role,
+        cluster_wide: input.cluster_wide,
+        site: input.site,
+    })
 }
