@@ -281,7 +281,9 @@ pub const SECRET_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of secrets in a cluster.
 pub const SECRETS_MAX: usize = 2_000;
 /// Backup repositories per cluster.
-pub const REPOSITORIES_MAX: usize = 10_000;
+pub const REPOSITORIES_MAX: usize = 20_000;
+/// Backup repositories that belong to one site.
+pub const REPOSITORIES_PER_SITE_MAX: usize = 64;
 /// Running and waiting maintenance tasks per repository.
 pub const MAINTENANCE_QUEUE_MAX: usize = 16;
 /// Maximum number of data keys: the current one and those that still encrypt values.

@@ -74,8 +74,8 @@ async fn maintain(context: &MaintenanceContext, runs: &TaskRuns) {
                 running.entry(Job::Deletions(id)).or_insert_with(start);
             }
             let Some(queued) = state.maintenance_queue(id).next() else { continue };
-            let is_local =
-                repository.spec.settings.host.is_none() && queued.task != MaintenanceTask::Check;
+            let is_local = !repository.spec.settings.is_maintained_by_host()
+                && queued.task != MaintenanceTask::Check;
             let job = Job::Task { operation: queued.operation, is_local };
             wanted.insert(job);
             let local = running.keys().filter(|it| matches!(it, Job::Task { is_local: true, .. }));

@@ -82,6 +82,10 @@ pub struct RepositorySettings {
     pub verify_days: Option<u32>,
     /// The host that runs maintenance instead of the leader, if members cannot reach the location.
     pub host: Option<Name>,
+    /// The site that the repository belongs to. Only its hosts get the key, and they also run
+    /// maintenance. Such a repository cannot be the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Name>,
     /// The age public key (`age1...`) that encrypts control-plane backups. They need a key of their
     /// own, because hosts know the repository's key.
     pub control_plane_key: Option<String>,
@@ -100,6 +104,7 @@ impl RepositorySettings {
             retention: RetentionPolicy::default(),
             verify_days: None,
             host: None,
+            site: None,
             control_plane_key: None,
             secrets: None,
         }
@@ -108,6 +113,11 @@ impl RepositorySettings {
     /// Days between automatic verifications, or `None` if they are off.
     pub fn verify_interval_days(&self) -> Option<u32> {
         Some(self.verify_days.unwrap_or(7)).filter(|days| *days > 0)
+    }
+
+    /// Whether a host runs maintenance instead of the leader.
+    pub const fn is_maintained_by_host(&self) -> bool {
+        self.host.is_some() || self.site.is_some()
     }
 
     pub fn allows(&self, project: &Name) -> bool {

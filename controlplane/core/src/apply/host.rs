@@ -127,7 +127,14 @@ impl Transaction<'_> {
             self.observe_volumes(&inventory.volumes);
             self.observe_trash(id, &inventory.trash);
             // The desired set says which repositories are in the host's site.
-            if is_relabelled && self.repositories_on(id).next().is_some() {
+            let has_moved = is_relabelled
+                && self.host(id).is_some_and(|it| it.site_name() != before.site_name())
+                && self.repositories().any(|it| it.spec.settings.site.is_some());
+            if has_moved {
+                let vms = Vec::from_iter(self.vms_on(id).map(|vm| ResourceId::Vm(vm.meta.id)));
+                self.changed.extend(vms);
+            }
+            if has_moved || (is_relabelled && self.repositories_on(id).next().is_some()) {
                 self.touch_host(id);
             }
         }

@@ -89,6 +89,8 @@ impl State {
             "it has no complete replica".to_owned()
         } else if vm.spec.ha == HaPolicy::Restore && self.latest_backup(vm.meta.id).is_none() {
             "it has no complete backup".to_owned()
+        } else if self.lacks_access_to_backup(vm, host) {
+            "its latest backup is in a repository of another site".to_owned()
         } else if standby.is_none() && self.failover_reserve.standby_of(vm.meta.id).is_none() {
             format!("no other host of site {} could run it", host.site_name())
         } else if host.status.lease.voters.is_empty() {
@@ -99,6 +101,15 @@ impl State {
             let standby = standby.filter(|it| it.status.lease.unready.contains(&vm.meta.id))?;
             format!("its standby {standby} lacks its image or replica, or cannot start VMs")
         })
+    }
+
+    /// Whether `vm` fails over from a backup that the site of its `host` cannot read.
+    fn lacks_access_to_backup(&self, vm: &Vm, host: &Host) -> bool {
+        vm.spec.ha == HaPolicy::Restore
+            && vm.spec.replicate.is_none()
+            && self
+                .latest_backup(vm.meta.id)
+                .is_some_and(|backup| self.is_withheld_from(backup.spec.repository, host.meta.id))
     }
 
     /// Whether a takeover of `vm` reads a repository that is not known to be inside `site`.

@@ -167,6 +167,9 @@ fn reasons_against_host(
     if site::is_elsewhere(state, vm, host) && vm.status.replicas.on(host.meta.id).is_none() {
         return vec![FilterReason::OtherSite];
     }
+    if site::lacks_repository(state, vm, host) {
+        return vec![FilterReason::OtherSite];
+    }
     let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
     reasons.extend(cloud::launch_conflicts(state, vm, host).into_iter().map(FilterReason::Cloud));
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));

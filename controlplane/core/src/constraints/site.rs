@@ -26,6 +26,11 @@ pub(super) fn is_elsewhere(state: &State, vm: &Vm, host: &Host) -> bool {
         && state.site_of(vm).is_some_and(|site| site != host.site_name())
 }
 
+/// Whether `vm` is being restored from a repository of a site that `host` is not in.
+pub(super) fn lacks_repository(state: &State, vm: &Vm, host: &Host) -> bool {
+    vm.status.restore.as_ref().is_some_and(|it| state.is_withheld_from(it.repository, host.meta.id))
+}
+
 /// Whether two host selectors name different sites.
 pub(crate) fn differs_in_site(a: &Labels, b: &Labels) -> bool {
     a.value(SITE_LABEL).zip(b.value(SITE_LABEL)).is_some_and(|(a, b)| a != b)

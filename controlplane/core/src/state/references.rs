@@ -99,6 +99,7 @@ references! {
     Repository(repositories) {
         Host: Keep if |user, host| user.spec.settings.host.as_ref() == Some(host.name),
         Project: Refuse if |user, project| user.spec.settings.projects.contains(project.name),
+        Site: Refuse if |user, site| user.spec.settings.site.as_ref() == Some(site.name),
     }
     Backup(backups) {
         Image: Refuse if boots_kernel_of,

@@ -11,7 +11,9 @@ use novacron_protocol::{HostId, Millis, Name, ObjectId, Timestamp};
 use super::State;
 use crate::rejection::Rejection;
 use crate::resources::backup::repository::{QueuedTask, Repository};
+use crate::resources::host::Host;
 use crate::resources::operation::Operation;
+use crate::store::DEFAULT_PROJECT;
 
 const DAY: Millis = Millis(86_400_000);
 /// Delay before a task that recovery depends on is tried again.
@@ -27,11 +29,11 @@ impl State {
     }
 
     pub fn repository_by_name(&self, name: &Name) -> Option<&Repository> {
-        self.repositories().find(|it| it.meta.name == *name)
+        self.resources.repositories.by_name(DEFAULT_PROJECT, name)
     }
 
     /// Returns the repository `name` for a backup of `project`. Without a name, returns the default
-    /// repository, or else the only one that the project may use.
+    /// repository, or else the only one without a site that the project may use.
     ///
     /// # Errors
     /// If the project may use no such repository.
@@ -42,7 +44,8 @@ impl State {
     ) -> Result<&Repository, Rejection> {
         let allowed = || self.repositories().filter(|it| it.spec.settings.allows(project));
         let Some(name) = name else {
-            let only = allowed().next().filter(|_| allowed().count() == 1);
+            let shared = || allowed().filter(|it| it.spec.settings.site.is_none());
+            let only = shared().next().filter(|_| shared().count() == 1);
             let defaults = allowed().filter(|it| it.spec.settings.default);
             return defaults.max_by_key(|it| it.status.ready).or(only).ok_or_else(|| {
                 conflict!(
@@ -71,17 +74,48 @@ impl State {
             }));
             ids.extend(self.scheduled_repositories(host));
         }
+        ids.retain(|id| !self.is_withheld_from(*id, host));
         ids.into_iter().filter_map(|id| self.repository(id))
+    }
+
+    /// Whether `repository` belongs to a site that `host` is not in.
+    pub(crate) fn is_withheld_from(&self, repository: ObjectId, host: HostId) -> bool {
+        self.repository(repository).zip(self.host(host)).is_some_and(|(it, host)| !it.serves(host))
+    }
+
+    /// Fails with the reason if `repository` belongs to a site that `host` is not in.
+    pub(crate) fn require_served(
+        &self,
+        repository: ObjectId,
+        host: HostId,
+    ) -> Result<(), Rejection> {
+        match self.repository(repository).zip(self.host(host)) {
+            Some((repository, host)) if !repository.serves(host) => {
+                Err(conflict!("{host} cannot use {repository}, which belongs to another site"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The host that maintains `repository`: the one that it names, or else one of its site.
+    pub fn maintenance_host(&self, repository: &Repository) -> Option<&Host> {
+        let settings = &repository.spec.settings;
+        let named = settings.host.as_ref().and_then(|name| self.host_by_name(name));
+        named.filter(|host| repository.serves(host)).or_else(|| {
+            self.hosts_in_site(settings.site.as_ref()?.as_str())
+                .min_by_key(|host| !host.is_connected())
+        })
     }
 
     /// The site that has the data of `repository`, as far as its settings tell. A directory that the
     /// members maintain counts as being in the default site.
     pub fn location_of<'a>(&'a self, repository: &'a Repository) -> Option<&'a str> {
         let settings = &repository.spec.settings;
-        match (&settings.location, &settings.host) {
-            (RepositoryLocation::S3 { site, .. }, _) => site.as_ref().map(Name::as_str),
-            (_, Some(host)) => Some(self.host_by_name(host)?.site_name()),
-            (_, None) => Some(DEFAULT_SITE),
+        match (&settings.location, &settings.site, &settings.host) {
+            (RepositoryLocation::S3 { site, .. }, ..) => site.as_ref().map(Name::as_str),
+            (_, Some(site), _) => Some(site.as_str()),
+            (_, None, Some(host)) => Some(self.host_by_name(host)?.site_name()),
+            (_, None, None) => Some(DEFAULT_SITE),
         }
     }
 
@@ -100,7 +134,9 @@ impl State {
     pub(crate) fn backs_up_to(&self, repository: &Repository) -> bool {
         // The members may not reach a repository with a host, and one with projects is theirs.
         let settings = &repository.spec.settings;
-        self.recovery_key.is_some() && settings.host.is_none() && settings.projects.is_empty()
+        self.recovery_key.is_some()
+            && !settings.is_maintained_by_host()
+            && settings.projects.is_empty()
     }
 
     /// Whether backups may have been encrypted with the repository's key.
@@ -142,6 +178,7 @@ impl State {
         // A verification can take hours, so it leaves the leader, and a recovery, room for other tasks.
         let is_busy = |other: &Repository| {
             other.spec.settings.host == spec.settings.host
+                && other.spec.settings.site == spec.settings.site
                 && self.maintenance_queue(other.meta.id).next().is_some()
         };
         (has_passed(*last.unwrap_or(&meta.created_at), interval)

@@ -36,6 +36,9 @@ impl State {
             ResourceId::Pool(id) => {
                 resources.pools.get(id)?.spec.settings.host_labels.value(SITE_LABEL)
             }
+            ResourceId::Repository(id) => {
+                self.repository(id)?.spec.settings.site.as_ref().map(Name::as_str)
+            }
             ResourceId::Operation(id) => match self.operation(id)?.spec.subject {
                 OperationSubject::Vm(vm) => self.site_of_object(ResourceId::Vm(vm)),
                 OperationSubject::Host(host) => self.site_of_object(ResourceId::Host(host)),

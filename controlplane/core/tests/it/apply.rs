@@ -21,6 +21,7 @@ mod request_order;
 pub(crate) mod restores;
 mod schedules;
 mod site_members;
+mod site_repositories;
 mod sites;
 mod trash;
 mod volume_moves;

@@ -6,6 +6,7 @@
 use axum::http::Method;
 use novacron_api::PREFIX;
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::identity::access::Permissions;
 use novacron_controlplane_core::resources::operation::OperationSpec;
@@ -31,6 +32,7 @@ const SITE_ROUTES: &[(&str, Lookup, &[&str])] = &[
     ("sites", lookup::<SiteSpec>, &[]),
     ("networks", lookup::<NetworkSpec>, &[]),
     ("pools", lookup::<StoragePoolSpec>, &[]),
+    ("repositories", lookup::<RepositorySpec>, &[]),
     ("operations", lookup::<OperationSpec>, &[]),
     ("hosts", lookup::<HostSpec>, &["cordon", "uncordon", "drain", "confirm-down"]),
     ("vms", lookup::<VmSpec>, VM_ACTIONS),
@@ -123,7 +125,8 @@ pub(crate) fn authorize_by_site(
         SiteRule::List => return Ok(SiteAdmission::List),
         SiteRule::Object(lookup) => lookup,
     };
-    let missing = || find::missing(kind.to_string().trim_end_matches('s'), target);
+    let missing =
+        || find::missing(kind.to_string().replace("ies", "y").trim_end_matches('s'), target);
     let id = lookup(state, &caller.project, target).ok_or_else(missing)?;
     if caller.may_in_site_of(state, verb, kind, id) {
         return Ok(SiteAdmission::Object(id));

@@ -63,16 +63,15 @@ impl RepositoryWorker<'_> {
     }
 
     /// Asks the connected hosts and members whether they see `value` in a directory repository. If
-    /// the repository has a host, asks only the hosts of its site.
+    /// the repository has a host or a site, asks only the hosts of its site.
     async fn probe_machines(&self, value: ObjectId) -> Vec<String> {
         if !matches!(self.access.location, RepositoryLocation::Directory { .. }) {
             return Vec::new();
         }
         let (context, state) = (self.context, self.context.state());
-        let home =
-            self.repository.spec.settings.host.as_ref().and_then(|it| state.host_by_name(it));
+        let home = state.maintenance_host(&self.repository);
         let mut machines: Vec<_> = (state.own_hosts())
-            .filter(|host| home.is_none_or(|home| home.site() == host.site()))
+            .filter(|host| home.is_none_or(|home| home.site_name() == host.site_name()))
             .map(|host| (Peer::Host(host.meta.id), host.to_string()))
             .collect();
         if home.is_none() {
@@ -207,6 +206,7 @@ impl RepositoryWorker<'_> {
         // A host can usually reach a central repository, but not the other way round.
         let mut runner = self.repository.clone();
         runner.spec.settings.host = runner.spec.settings.host.or(settings.host.clone());
+        runner.spec.settings.site = runner.spec.settings.site.or(settings.site.clone());
         let runner =
             Self { context: self.context, repository: runner, access: self.access.clone() };
         let (mut copied, mut damaged) = (0, BTreeMap::new());

@@ -131,11 +131,14 @@ pub(super) struct RepositoryWorker<'a> {
 impl RepositoryWorker<'_> {
     /// Runs a step on the repository's host, or else on this member.
     pub(super) async fn run(&self, mut step: MaintenanceStep) -> Result<StepOutput> {
-        let Some(name) = &self.repository.spec.settings.host else {
-            return Ok(run_step(self.access.clone(), step, None).await?);
+        let settings = &self.repository.spec.settings;
+        let wanted = match (&settings.site, &settings.host) {
+            (None, None) => return Ok(run_step(self.access.clone(), step, None).await?),
+            (None, Some(name)) => format!("host {name}"),
+            (Some(site), _) => format!("a host in site {site}"),
         };
-        let host = self.context.state().host_by_name(name).cloned();
-        let host = host.ok_or_else(|| MaintenanceError::Missing(format!("host {name}")))?;
+        let host = self.context.state().maintenance_host(&self.repository).cloned();
+        let host = host.ok_or(MaintenanceError::Missing(wanted))?;
         if let MaintenanceStep::Copy { to, .. } = &mut step {
             **to = to.clone().for_site(host.site());
         }

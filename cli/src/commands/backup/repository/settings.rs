@@ -41,6 +41,9 @@ pub(crate) struct EditArgs {
     /// Run maintenance on the leader again
     #[arg(long, conflicts_with = "host")]
     no_host: bool,
+    /// Let the hosts of all sites use the repository again
+    #[arg(long, conflicts_with = "site")]
+    no_site: bool,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -65,9 +68,12 @@ struct SettingsArgs {
     /// Protect each backup with S3 Object Lock for this many days; nobody can shorten a lock
     #[arg(long, value_name = "DAYS")]
     lock_days: Option<u32>,
-    /// Name the S3 server's site, whose bandwidth cap then does not apply
-    #[arg(long)]
+    /// Let only the hosts of this site use and maintain the repository
+    #[arg(long, conflicts_with = "default")]
     site: Option<Name>,
+    /// Name the S3 server's site, whose bandwidth cap then does not apply
+    #[arg(long, value_name = "SITE")]
+    server_site: Option<Name>,
     /// Verify all backups at this interval instead of weekly; 0 for never
     #[arg(long, value_name = "DAYS")]
     verify_days: Option<u32>,
@@ -92,9 +98,11 @@ impl SettingsArgs {
     fn apply(self, mut spec: RepositorySettings) -> CliResult<RepositorySettings> {
         if let RepositoryLocation::S3 { lock_days, site, .. } = &mut spec.location {
             *lock_days = self.lock_days.unwrap_or(*lock_days);
-            *site = self.site.or(site.take());
-        } else if self.lock_days.is_some() || self.site.is_some() {
-            return Err(CliError::new("--lock-days and --site apply only to S3 repositories"));
+            *site = self.server_site.or(site.take());
+        } else if self.lock_days.is_some() || self.server_site.is_some() {
+            return Err(CliError::new(
+                "--lock-days and --server-site apply only to S3 repositories",
+            ));
         }
         if let Some(path) = &self.key_file {
             // Parsing keeps a recovery key from being sent to the cluster.
@@ -108,6 +116,7 @@ impl SettingsArgs {
         }
         spec.default |= self.default;
         spec.host = self.host.or(spec.host);
+        spec.site = self.site.or(spec.site);
         spec.control_plane_key = self.control_plane_key.or(spec.control_plane_key);
         spec.verify_days = self.verify_days.or(spec.verify_days);
         let keep = &mut spec.retention;
@@ -157,6 +166,7 @@ pub(super) fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     }
     spec.secrets = args.new_credentials.then(credentials).transpose()?;
     spec.host.take_if(|_| args.no_host);
+    spec.site.take_if(|_| args.no_site);
     spec.projects.retain(|_| !args.allow_all);
     let spec = args.settings.apply(spec)?;
     let body = json!({ "name": meta.name, "labels": meta.labels, "spec": spec });

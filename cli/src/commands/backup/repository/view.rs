@@ -42,6 +42,7 @@ pub(super) fn show(invocation: &Invocation, repository: &RepositoryView) -> Stri
             Cell::or_dash(spec.verify_interval_days().map(|days| format!("every {days} day(s)"))),
         )
         .push("object lock", Cell::or_dash(lock.map(|days| format!("{days} day(s)"))))
+        .push("site", Cell::or_dash(spec.site.as_ref()))
         .push("host", Cell::or_dash(spec.host.as_ref()))
         .push("key", Cell::new(key))
         .push("control-plane key", Cell::or_dash(spec.control_plane_key.as_ref()))

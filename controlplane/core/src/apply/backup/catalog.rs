@@ -82,6 +82,7 @@ impl Transaction<'_> {
         let NewBackup { id, operation, full, protected, .. } = *new;
         let subject = format!("{} {vm_name}", if is_volume { "volume" } else { "VM" });
         let repository = self.repository_for(&project, new.repository.as_ref())?.meta.id;
+        self.require_served(repository, host)?;
         let is_sibling =
             |it: &&Backup| (it.spec.origin.vm, it.spec.repository) == (new.vm, repository);
         if let Some(other) = self.backup_jobs_on(host).find(is_sibling) {
@@ -173,6 +174,7 @@ impl Transaction<'_> {
         let (id, vm) = (backup.meta.id, backup.spec.origin.vm);
         self.put(backup);
         let new_host = self.vm(vm).and_then(|vm| vm.status.host).filter(|it| *it != host);
+        let new_host = new_host.filter(|it| !self.is_withheld_from(request.repository, *it));
         match (outcome, job.zip(new_host)) {
             (BackupOutcome::Complete { metadata, statistics }, _) => {
                 self.complete_backup(id, metadata, statistics);

@@ -1,7 +1,7 @@
 //! Rules for repositories, their queue of maintenance tasks, and the results of those tasks.
 
 use novacron_protocol::backup::repository::MaintenanceTask;
-use novacron_protocol::limits::MAINTENANCE_QUEUE_MAX;
+use novacron_protocol::limits::{MAINTENANCE_QUEUE_MAX, REPOSITORIES_PER_SITE_MAX};
 use novacron_protocol::storage::trash::derived_id;
 use novacron_protocol::{HostId, ObjectId, OperationId, Timestamp};
 
@@ -24,6 +24,7 @@ use crate::store::Manifest;
 impl Lifecycle for RepositorySpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
         tx.check_repository(&new.spec)?;
+        tx.check_repository_site(new)?;
         let outcome = tx.create(new, format!("repository {} created", new.name))?;
         tx.update_repository_users(new.id);
         // The key is committed before the check initialises the repository with it. If no operation
@@ -35,9 +36,15 @@ impl Lifecycle for RepositorySpec {
 
     fn update(tx: &mut Transaction<'_>, old: &Repository, new: &Manifest<Self>) -> ApplyResult {
         tx.check_repository(&new.spec)?;
+        tx.check_repository_site(new)?;
         let outcome = tx.replace(old, new, format!("{old} updated"));
         if old.spec != new.spec {
             tx.update_repository_users(new.id);
+        }
+        if old.spec.settings.site != new.spec.settings.site {
+            // Schedules select only the VMs whose hosts may use their repository.
+            let vms = Vec::from_iter(tx.vms().map(|vm| ResourceId::Vm(vm.meta.id)));
+            tx.changed.extend(vms);
         }
         Ok(outcome)
     }
@@ -71,6 +78,11 @@ impl Lifecycle for RepositorySpec {
         tx.touch_hosts_with_work();
         Ok(tx.delete(repository))
     }
+}
+
+/// Whether no host may have the keys of both repositories.
+fn are_in_different_sites(a: &Repository, b: &Repository) -> bool {
+    a.spec.settings.site.as_ref().zip(b.spec.settings.site.as_ref()).is_some_and(|(a, b)| a != b)
 }
 
 impl Transaction<'_> {
@@ -111,6 +123,11 @@ impl Transaction<'_> {
             MaintenanceTask::Prune { .. } => OperationKind::PruneRepository,
             MaintenanceTask::Verify => OperationKind::VerifyRepository,
             MaintenanceTask::Sync { to } => match self.repository_by_name(to) {
+                Some(other) if are_in_different_sites(repository, other) => {
+                    return Err(conflict!(
+                        "cannot sync {repository} to {other}: they belong to different sites"
+                    ));
+                }
                 Some(other) if other.meta.id != id => OperationKind::SyncRepository,
                 Some(_) => return Err(conflict!("cannot sync {repository} to itself")),
                 None => return Err(Rejection::not_found(format!("repository {to}"))),
@@ -271,6 +288,26 @@ impl Transaction<'_> {
             return Err(Rejection::not_found(format!("host {host}")));
         }
         settings.projects.iter().try_for_each(|project| self.require_project(project).map(drop))
+    }
+
+    fn check_repository_site(&self, new: &Manifest<RepositorySpec>) -> Result<(), Rejection> {
+        let settings = &new.spec.settings;
+        let Some(site) = &settings.site else { return Ok(()) };
+        self.require_site(site)?;
+        if settings.default {
+            let message = "a repository that belongs to a site cannot be the default";
+            return Err(Rejection::invalid("default", message));
+        }
+        let named = settings.host.as_ref().and_then(|name| self.host_by_name(name));
+        if let Some(host) = named.filter(|host| !host.is_in_site(site.as_str())) {
+            return Err(Rejection::invalid("host", format!("{host} is not in site {site}")));
+        }
+        let others = self.resources.repositories.with_key(site).filter(|it| it.meta.id != new.id);
+        check_limit(
+            others.count(),
+            REPOSITORIES_PER_SITE_MAX,
+            "repositories that one site can have",
+        )
     }
 
     /// Sends the hosts the settings of a changed repository. A new default replaces one that works

@@ -97,7 +97,10 @@ impl State {
             && !lost.status.given_up;
         vm.is_only_on(lost)
             || is_restoring
-            || (needs_backup && self.restore_for_failover(vm).is_none())
+            || (needs_backup
+                && self
+                    .restore_for_failover(vm)
+                    .is_none_or(|it| self.is_withheld_from(it.repository, lost.meta.id)))
     }
 
     /// Returns the restore that gives `vm` its disks on another host, if any.
@@ -159,6 +162,9 @@ impl Transaction<'_> {
             conflict!("cannot restore {backup} in place: its VM is gone; restore it as a new VM")
         })?;
         self.require_capability(vm, Capability::Backup)?;
+        if let Some(host) = vm.status.host {
+            self.require_served(backup.spec.repository, host)?;
+        }
         let mut completed = vm.clone();
         if !self.is_from_0_2 {
             completed.spec.disks.extend(self.removed_disks(vm, metadata_of(backup)?, disks));

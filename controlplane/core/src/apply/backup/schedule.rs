@@ -119,7 +119,11 @@ impl Transaction<'_> {
         let (id, settings) = (schedule.meta.id, &schedule.spec.settings);
         let Some(activity) = self.schedule_activity(id) else { return };
         let is_active = settings.action.runs_on_agent() && activity.review.problem.is_none();
-        let selected = self.vm(vm).filter(|vm| is_active && schedule.selects(vm));
+        let is_served = |vm: &Vm| {
+            let pair = activity.review.repository.zip(vm.status.host);
+            pair.is_none_or(|(repository, host)| !self.is_withheld_from(repository, host))
+        };
+        let selected = self.vm(vm).filter(|vm| is_active && schedule.selects(vm) && is_served(vm));
         let (old, new) = (activity.targets.get(&vm).copied(), selected.map(|vm| vm.status.host));
         if old.map(|old| old.host) == new {
             return;

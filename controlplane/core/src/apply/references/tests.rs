@@ -114,7 +114,9 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
         }
         K::Repository => {
             let location = json!({ "kind": "directory", "path": "/x" });
-            let settings = decode(json!({ "location": location, "host": "x", "projects": ["x"] }));
+            let settings = decode(
+                json!({ "location": location, "host": "x", "site": "x", "projects": ["x"] }),
+            );
             put(state, RepositorySpec { settings, secrets: sealed, imported: true }, |_| {})
         }
         K::Backup => {

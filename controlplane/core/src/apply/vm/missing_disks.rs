@@ -78,6 +78,9 @@ impl Transaction<'_> {
         let backup =
             missing_disks::backup_of_missing(self, &vm).filter(|_| from == DiskSource::Backup);
         let backup = backup.map(|(backup, disks)| (backup.clone(), disks));
+        if let Some(((backup, _), host)) = backup.as_ref().zip(vm.status.host) {
+            self.require_served(backup.spec.repository, host)?;
+        }
         let kind =
             if backup.is_some() { OperationKind::RestoreVm } else { OperationKind::RecoverVm };
         let subject = OperationSubject::Vm(id);

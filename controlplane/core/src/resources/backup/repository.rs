@@ -8,9 +8,10 @@ use novacron_protocol::backup::repository::{
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::REPOSITORIES_MAX;
 use novacron_protocol::version::Version;
-use novacron_protocol::{ByteCount, LogIndex, ObjectId, OperationId, Timestamp};
+use novacron_protocol::{ByteCount, LogIndex, Name, ObjectId, OperationId, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::resources::host::Host;
 use crate::store::{Object, Spec};
 
 /// A directory or bucket that stores backups.
@@ -67,10 +68,19 @@ pub struct MaintenanceResult {
 impl Spec for RepositorySpec {
     type Id = ObjectId;
     type Status = RepositoryStatus;
-    type Key = ();
+    /// The site that the repository belongs to.
+    type Key = Name;
     const NOUN: &str = "repository";
     const LIMIT: usize = REPOSITORIES_MAX;
     const SINCE: Version = Version::FIRST;
+
+    fn version(&self) -> Version {
+        if self.settings.site.is_some() { Version::FEDERATION } else { Self::SINCE }
+    }
+
+    fn keys(repository: &Repository) -> Vec<Name> {
+        Vec::from_iter(repository.spec.settings.site.clone())
+    }
 }
 
 impl Repository {
@@ -84,6 +94,11 @@ impl Repository {
             sealed: Some(self.spec.secrets.clone()),
             is_in_site: false,
         }
+    }
+
+    /// Whether `host` may get the repository's key.
+    pub fn serves(&self, host: &Host) -> bool {
+        self.spec.settings.site.as_ref().is_none_or(|site| host.is_in_site(site.as_str()))
     }
 
     /// Whether a user has a copy of the key.

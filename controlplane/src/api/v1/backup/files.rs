@@ -138,6 +138,7 @@ async fn ask_host(
     // A repository with a host belongs to that host's site, and its key must stay there.
     let others = state.own_hosts().filter(|host| named.is_none_or(|it| it.site() == host.site()));
     let (host, session) = (named.into_iter().chain(of_vm).chain(others))
+        .filter(|host| repository.serves(host))
         .find_map(|host| Some((host, ctx.api.peers.session(Peer::Host(host.meta.id))?)))
         .ok_or_else(|| ApiError::new(ProblemCode::Unavailable, "no suitable host is connected"))?;
 

@@ -93,6 +93,8 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     GET /operations/{operation}
     GET /pools
     GET /pools/{pool}
+    GET /repositories
+    GET /repositories/{repository}
     GET /sites
     GET /sites/{site}
     GET /vms

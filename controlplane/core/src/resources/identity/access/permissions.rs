@@ -61,7 +61,8 @@ impl Permissions {
             Permissions::matching(|verb, kind| match kind {
                 K::Vms => matches!(verb, Verb::Read | Verb::Write | Verb::Connect),
                 K::Hosts => matches!(verb, Verb::Read | Verb::Write),
-                K::Sites | K::Networks | K::Pools | K::Operations | K::Events => verb == Verb::Read,
+                K::Sites | K::Networks | K::Pools | K::Repositories => verb == Verb::Read,
+                K::Operations | K::Events => verb == Verb::Read,
                 _ => false,
             })
         });
