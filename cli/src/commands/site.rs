@@ -64,7 +64,7 @@ pub(crate) struct SiteSettings {
     /// Set the IANA time zone of the windows and caps [default: UTC]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Rebalance the hosts automatically only in this local period, such as 22:00-06:00 (repeatable)
+    /// Upgrade and rebalance the hosts only in this local period, such as 22:00-06:00 (repeatable)
     #[arg(long = "window", value_name = "FROM-TO")]
     windows: Vec<DailyWindow>,
     /// Limit the uplink's bandwidth, as in 'mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s'

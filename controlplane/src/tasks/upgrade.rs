@@ -78,7 +78,8 @@ impl UpgradeService {
         if !self.cluster.status().ready {
             return Ok(());
         }
-        let calls = controller.requests(clock.now(), &state).into_iter().map(|(node, it)| {
+        let at = clock.timestamp();
+        let calls = controller.requests(clock.now(), at, &state).into_iter().map(|(node, it)| {
             let this = self.clone();
             async move { (node, this.ask(node.into(), it).await) }
         });
@@ -89,7 +90,7 @@ impl UpgradeService {
                 controller.handle_report(clock.now(), &state, node, report);
             }
         }
-        let Some(command) = controller.reconcile(clock.now(), &state) else { return Ok(()) };
+        let Some(command) = controller.reconcile(clock.now(), at, &state) else { return Ok(()) };
         self.cluster.propose(Envelope::system(clock.timestamp(), command)).await.map(drop)
     }
 

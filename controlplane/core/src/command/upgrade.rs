@@ -3,7 +3,7 @@
 use novacron_protocol::cluster::upgrade::{
     HealthSample, UpgradeNodeId, UpgradeNodeState, UpgradeRequest,
 };
-use novacron_protocol::{MemberId, ObjectId};
+use novacron_protocol::{MemberId, ObjectId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// A change to the cluster's upgrade.
@@ -40,4 +40,6 @@ pub enum UpgradeProgress {
     Next,
     /// Rolls back, or stops if there is nothing to roll back.
     Fail(String),
+    /// Moves the wave's hosts whose sites allow no maintenance at this time to a new wave after it.
+    Postpone(Timestamp),
 }

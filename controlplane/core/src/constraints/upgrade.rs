@@ -5,7 +5,7 @@ use novacron_protocol::cluster::upgrade::{
     UpgradeRequest,
 };
 use novacron_protocol::wire::upgrade::{PackageInfo, UpgradeComponent, debian_architecture};
-use novacron_protocol::{Bounded as _, Labels, Name, ObjectId, UtcTime};
+use novacron_protocol::{Bounded as _, Labels, Name, ObjectId, Timestamp, UtcTime};
 
 use crate::command::MemberRelease;
 use crate::outcome::Rejection;
@@ -96,6 +96,18 @@ pub fn plan(
         failure: None,
         waiting_for: None,
     })
+}
+
+/// Returns the site of a pending `node`, if its maintenance windows hold the node back at time `at`.
+pub(crate) fn closed_site<'a>(
+    state: &'a State,
+    node: &UpgradeNode,
+    at: Timestamp,
+) -> Option<&'a Name> {
+    let UpgradeNodeId::Host(id) = node.id else { return None };
+    let site = state.site(state.host(id)?.site_name())?;
+    (node.state == UpgradeNodeState::Pending && !site.spec.allows_maintenance(at))
+        .then_some(&site.meta.name)
 }
 
 fn validate(request: &UpgradeRequest) -> Result<Vec<PackageInfo>, Rejection> {

@@ -17,10 +17,11 @@ use novacron_protocol::cluster::upgrade::{
 };
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::upgrade::{NodeAction, NodeReport, NodeRequest, UpdatePhase};
-use novacron_protocol::{MemberId, ObjectId};
+use novacron_protocol::{MemberId, ObjectId, Timestamp};
 
 use self::health::NodeHistory;
 use crate::command::{Command, UpgradeCommand, UpgradeProgress};
+use crate::constraints::upgrade::closed_site;
 use crate::resources::member::{Member, MemberRole};
 use crate::state::State;
 
@@ -68,12 +69,22 @@ enum NodeResult {
 }
 
 impl UpgradeController {
-    /// Returns the requests to send now. Call this before each round of reports.
-    pub fn requests(&mut self, now: Duration, state: &State) -> Vec<(UpgradeNodeId, NodeRequest)> {
+    /// Returns the requests to send now. Call this before each round of reports. `at` is the wall-clock
+    /// time, for the maintenance windows of sites.
+    pub fn requests(
+        &mut self,
+        now: Duration,
+        at: Timestamp,
+        state: &State,
+    ) -> Vec<(UpgradeNodeId, NodeRequest)> {
         let Some(upgrade) = state.upgrade() else { return Vec::new() };
         let step = Some((upgrade.id, upgrade.step));
-        if self.step != step || is_held(upgrade) {
+        let awaits_window = window_delay(state, upgrade, at).is_some();
+        if self.step != step || is_held(upgrade) || awaits_window {
             *self = Self { step, entered_at: now, noted_at: now, ..Self::default() };
+        }
+        if awaits_window {
+            return Vec::new();
         }
         let request = |id, action| (id, NodeRequest { upgrade: upgrade.id, action });
         if upgrade.phase == UpgradePhase::ReplacingMembers {
@@ -115,12 +126,15 @@ impl UpgradeController {
         self.nodes.entry(node).or_default().record(now, report, is_expected);
     }
 
-    /// Returns the command to propose, if any. `state` is the one passed to [`Self::requests`].
-    pub fn reconcile(&mut self, now: Duration, state: &State) -> Option<Command> {
+    /// Returns the command to propose, if any. `at` and `state` are those passed to
+    /// [`Self::requests`].
+    pub fn reconcile(&mut self, now: Duration, at: Timestamp, state: &State) -> Option<Command> {
         let upgrade = state.upgrade().filter(|it| self.step == Some((it.id, it.step)))?;
-        let progress = self.decide(now, state, upgrade)?;
+        let delay = window_delay(state, upgrade, at);
+        let is_too_soon = delay.is_none() && now < self.noted_at + NOTE_INTERVAL;
+        let progress = delay.or_else(|| self.decide(now, state, upgrade))?;
         if let UpgradeProgress::Waiting(text) = &progress {
-            if now < self.noted_at + NOTE_INTERVAL || upgrade.waiting_for.as_ref() == Some(text) {
+            if is_too_soon || upgrade.waiting_for.as_ref() == Some(text) {
                 return None;
             }
             self.noted_at = now;
@@ -281,6 +295,19 @@ impl UpgradeController {
 
 fn is_held(upgrade: &Upgrade) -> bool {
     upgrade.paused && upgrade.phase == UpgradePhase::Preparing
+}
+
+/// Holds back the hosts of the next wave whose sites are outside their maintenance windows. The others
+/// go first, because the windows of different sites may never coincide.
+fn window_delay(state: &State, upgrade: &Upgrade, at: Timestamp) -> Option<UpgradeProgress> {
+    if upgrade.phase != UpgradePhase::Preparing {
+        return None;
+    }
+    let site = participants(upgrade).find_map(|node| closed_site(state, node, at))?;
+    Some(match participants(upgrade).all(|node| closed_site(state, node, at).is_some()) {
+        true => UpgradeProgress::Waiting(format!("site {site} is outside its maintenance windows")),
+        false => UpgradeProgress::Postpone(at),
+    })
 }
 
 /// Returns an unreachable member, if the next step could restart another and so cost the quorum. A

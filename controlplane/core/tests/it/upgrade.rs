@@ -11,10 +11,12 @@ use novacron_controlplane_core::controllers::upgrade::{self, UpgradeController};
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::image::ImageSpec;
 use novacron_controlplane_core::resources::operation::OperationSubject;
+use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::cluster::upgrade::{
     Upgrade, UpgradeNodeId, UpgradeNodeState, UpgradePackage, UpgradePhase, UpgradeRequest,
 };
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::site::SiteSpec;
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::upgrade::{NodeAction, NodeReport, UpdatePhase, UpdateStatus};
@@ -140,14 +142,14 @@ impl Cluster {
     fn tick(&mut self) {
         self.lab.now += 1;
         let (now, state) = (Duration::from_secs(self.lab.now), self.lab.state.clone());
-        for (node, request) in self.controller.requests(now, &state) {
+        for (node, request) in self.controller.requests(now, self.lab.clock(), &state) {
             if self.silent != Some(node)
                 && let Some(report) = self.respond(node, &request.action)
             {
                 self.controller.handle_report(now, &state, node, report);
             }
         }
-        if let Some(command) = self.controller.reconcile(now, &state) {
+        if let Some(command) = self.controller.reconcile(now, self.lab.clock(), &state) {
             self.lab.apply(command).unwrap();
         }
     }
@@ -185,6 +187,35 @@ fn members_go_first_then_hosts_in_growing_waves_by_site() {
     assert_eq!(cluster.lab.state.version(), Version(2));
     assert!(cluster.lab.state.image(PACKAGE_IMAGE).is_none());
     assert!(cluster.command(UpgradeCommand::RollBack).is_err());
+}
+
+#[test]
+fn each_host_waits_for_the_maintenance_window_of_its_own_site() {
+    const HOUR_S: u64 = 3_600;
+    let mut cluster = Cluster::new(4);
+    // In January 1970, these windows begin at 05:00 and 02:00 UTC.
+    for (n, site, zone, window) in
+        [(1, "a", "Asia/Tokyo", "14:00-15:00"), (2, "b", "UTC", "02:00-03:00")]
+    {
+        let spec = SiteSpec {
+            time_zone: zone.to_owned(),
+            maintenance_windows: vec![window.parse().unwrap()],
+            ..SiteSpec::default()
+        };
+        let manifest = Manifest::new(ObjectId::from_uuid(id(n)), name(site), spec);
+        cluster.lab.apply(Command::create(manifest)).unwrap();
+    }
+    cluster.start(UpgradeRequest { waves: vec![100], ..request() }).unwrap();
+    let mut run_from = |hour: u64| {
+        cluster.lab.now = hour * HOUR_S;
+        (0..HOUR_S / 2).for_each(|_| cluster.tick());
+        (cluster.changed.clone(), cluster.upgrade().waiting_for.clone())
+    };
+    let waiting = Some("site a is outside its maintenance windows".to_owned());
+    assert_eq!(run_from(1), (vec![MEMBER], waiting.clone()));
+    assert_eq!(run_from(2), (vec![MEMBER, node(2), node(4)], waiting));
+    assert_eq!(run_from(5), (vec![MEMBER, node(2), node(4), node(1), node(3)], None));
+    assert_eq!(cluster.upgrade().phase, UpgradePhase::AwaitingFinalize);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use uuid::Builder;
 use crate::apply::lifecycle::Lifecycle as _;
 use crate::apply::transaction::Transaction;
 use crate::command::{MemberRelease, UpgradeCommand, UpgradeProgress};
-use crate::constraints::upgrade::plan;
+use crate::constraints::upgrade::{closed_site, plan};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::event::EventKind;
 use crate::resources::host::REBOOT_CORDON;
@@ -167,7 +167,19 @@ impl Transaction<'_> {
                 }
                 self.roll_back_next_wave(upgrade);
             }
-            (UpgradeProgress::Next, _) => {}
+            (UpgradeProgress::Postpone(at), Phase::Preparing) => {
+                let wave = upgrade.wave;
+                for node in &mut upgrade.nodes {
+                    if node.wave > wave
+                        || (node.wave == wave && closed_site(self, node, *at).is_some())
+                    {
+                        node.wave += 1;
+                    }
+                }
+                upgrade.nodes.sort_by_key(|node| node.wave);
+                enter(upgrade, Phase::Preparing);
+            }
+            (UpgradeProgress::Next | UpgradeProgress::Postpone(_), _) => {}
         }
     }
 
