@@ -185,7 +185,9 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),
-        HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &host),
+        HostCommand::Drain { host, dry_run: true, options, .. } => {
+            drain::plan(invocation, &host, &options)
+        }
         HostCommand::Drain { host, reason, options, .. } => {
             drain::drain(invocation, &host, reason, &options)
         }

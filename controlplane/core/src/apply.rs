@@ -203,6 +203,9 @@ impl Transaction<'_> {
             C::Drain { host, reason, parallel, operation } => {
                 self.drain_host(*host, reason, *parallel, *operation)
             }
+            C::DrainAcrossSites { host, reason, parallel, operation } => {
+                self.drain_across_sites(*host, reason, *parallel, *operation)
+            }
             C::EndDrain { host } => self.end_drain(*host),
             C::Observe { host, generation, vms } => self.observe(*host, *generation, vms),
             C::ObserveReplicas { host, replicas } => self.observe_replicas(*host, replicas),

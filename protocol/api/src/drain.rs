@@ -17,6 +17,10 @@ pub struct DrainHost {
     /// migrations finish quickly.
     #[serde(default)]
     pub parallel: Option<u32>,
+    /// Whether a VM that fits nowhere in the host's site may go to another site. A VM with the host
+    /// label `site` never does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub across_sites: bool,
 }
 
 /// Response when a drain has started.

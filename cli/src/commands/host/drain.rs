@@ -25,15 +25,18 @@ pub(crate) struct DrainOptions {
     /// Drain even if some VMs cannot be migrated
     #[arg(long)]
     partial: bool,
+    /// Migrate the VMs that fit nowhere in the host's site to other sites
+    #[arg(long)]
+    across_sites: bool,
     #[command(flatten)]
     detach: Detach,
 }
 
 /// Prints the drain plan without executing it.
-pub(super) fn plan(invocation: &Invocation, host: &str) -> CliResult {
+pub(super) fn plan(invocation: &Invocation, host: &str, options: &DrainOptions) -> CliResult {
     let client = invocation.client()?;
     let host = resolve::find::<HostView>(client, host)?.view;
-    let plan = fetch_plan(client, &host)?;
+    let plan = fetch_plan(client, &host, options)?;
     invocation.output.show(&plan.value, || Ok(table(invocation, &host, &plan.view)))
 }
 
@@ -46,14 +49,18 @@ pub(super) fn drain(
 ) -> CliResult {
     let client = invocation.client()?;
     let host = resolve::find::<HostView>(client, host)?.view;
-    let (name, plan) = (&host.meta.name, fetch_plan(client, &host)?.view);
+    let (name, plan) = (&host.meta.name, fetch_plan(client, &host, options)?.view);
     if !options.partial {
         refuse_stuck(&host, &plan)?;
     }
     if invocation.output.format == OutputFormat::Table && !options.detach.is_set() {
         invocation.output.text(&table(invocation, &host, &plan))?;
     }
-    let request = DrainHost { reason: Some(reason), parallel: options.parallel };
+    let request = DrainHost {
+        reason: Some(reason),
+        parallel: options.parallel,
+        across_sites: options.across_sites,
+    };
     let accepted: JsonResponse<DrainAccepted> =
         client.post(&format!("/hosts/{}/drain", host.meta.id), &request)?;
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
@@ -66,9 +73,14 @@ pub(super) fn drain(
     })
 }
 
-fn fetch_plan(client: &Client, host: &HostView) -> CliResult<JsonResponse<DrainPlan>> {
+fn fetch_plan(
+    client: &Client,
+    host: &HostView,
+    options: &DrainOptions,
+) -> CliResult<JsonResponse<DrainPlan>> {
     let target = format!("/hosts/{}/drain?dry_run=true", host.meta.id);
-    Ok(client.post(&target, &DrainHost::default())?)
+    let request = DrainHost { across_sites: options.across_sites, ..DrainHost::default() };
+    Ok(client.post(&target, &request)?)
 }
 
 fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> CliResult {

@@ -85,6 +85,8 @@ pub enum HostCommand {
     Replace { host: HostId },
     /// Renames a host. Its agent and certificate know it by its id.
     Rename { host: HostId, name: Name },
+    /// Like `Drain`, but a VM that fits nowhere in the host's site may go to another site.
+    DrainAcrossSites { host: HostId, reason: String, parallel: u32, operation: OperationId },
 }
 
 impl HostCommand {
@@ -109,7 +111,7 @@ impl HostCommand {
             Self::ResyncVms { held, .. } => {
                 held.iter().map(|(vm, _)| vm.spec.version()).fold(Version::FIRST, Version::max)
             }
-            Self::SetCredentials { .. } => Version::FEDERATION,
+            Self::SetCredentials { .. } | Self::DrainAcrossSites { .. } => Version::FEDERATION,
             Self::SetInventory { .. }
             | Self::SetConnectivity { .. }
             | Self::Cordon { .. }

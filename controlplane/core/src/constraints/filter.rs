@@ -221,7 +221,14 @@ pub fn reasons_against_move_with(
     host: &Host,
     rules: &RuleSet<'_>,
 ) -> Vec<FilterReason> {
-    match site::is_elsewhere(state, vm, host) {
+    let is_drained_out = || {
+        let takes = |near: &Host| reasons_against_destination(state, vm, near, rules).is_empty();
+        state.host_of(vm).is_some_and(|own| {
+            own.status.drain.as_ref().is_some_and(|drain| drain.across_sites)
+                && !state.hosts_in_site(own.site_name()).any(takes)
+        })
+    };
+    match site::is_elsewhere(state, vm, host) && !is_drained_out() {
         true => vec![FilterReason::OtherSite],
         false => reasons_against_destination(state, vm, host, rules),
     }

@@ -270,6 +270,9 @@ pub struct Drain {
     pub vms: usize,
     /// The first migration failure of this drain.
     pub failure: Option<String>,
+    /// Whether a VM that fits nowhere in the host's site may go to another site.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub across_sites: bool,
 }
 
 /// Host resources allocated to VMs.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::vm::OnHostShutdown;
-use novacron_protocol::{HostId, VmId};
+use novacron_protocol::{HostId, OperationId, VmId};
 
 use crate::constraints::colocation::colocated;
 pub use crate::constraints::drain::{DrainAction, operation_id};
@@ -63,6 +63,20 @@ pub fn plan<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = (&'a V
         }
         (vm, action)
     })
+}
+
+/// Returns a copy of `state` on which [`plan`] lets the VMs of `host` leave its site.
+pub fn assume_across_sites(state: &State, host: HostId, operation: OperationId) -> State {
+    let mut assumed = state.clone();
+    let drain = Drain {
+        operation,
+        parallel: ADAPTIVE_PARALLELISM,
+        vms: 0,
+        failure: None,
+        across_sites: true,
+    };
+    assumed.resources.hosts.modify(host, state.applied(), |_, status| status.drain = Some(drain));
+    assumed
 }
 
 /// Decides the next step of the drain of `host`.

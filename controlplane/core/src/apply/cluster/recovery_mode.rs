@@ -29,7 +29,7 @@ impl Transaction<'_> {
                 | RecoveryCommand::StartTest { .. }
                 | RecoveryCommand::EndTest { .. },
             ))
-            | Command::Host(HostCommand::Drain { .. })
+            | Command::Host(HostCommand::Drain { .. } | HostCommand::DrainAcrossSites { .. })
             | Command::Backup(
                 BackupCommand::Start(_)
                 | BackupCommand::StartVolume(_)

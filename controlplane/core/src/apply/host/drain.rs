@@ -33,9 +33,30 @@ impl Transaction<'_> {
         }
         self.begin_operation(operation, OperationKind::DrainHost, OperationSubject::Host(id))?;
         self.set_cordon(id, Some(reason))?;
-        let drain = Drain { operation, parallel, vms: self.vms_on(id).count(), failure: None };
+        let drain = Drain {
+            operation,
+            parallel,
+            vms: self.vms_on(id).count(),
+            failure: None,
+            across_sites: false,
+        };
         self.update_host(id, |status| status.drain = Some(drain));
         Ok(Outcome::Drain { host: id, operation })
+    }
+
+    /// Like [`Self::drain_host`], but lets VMs leave the host's site.
+    pub(crate) fn drain_across_sites(
+        &mut self,
+        id: HostId,
+        reason: &str,
+        parallel: u32,
+        operation: OperationId,
+    ) -> ApplyResult {
+        let outcome = self.drain_host(id, reason, parallel, operation)?;
+        self.update_host(id, |status| {
+            status.drain.iter_mut().for_each(|it| it.across_sites = true)
+        });
+        Ok(outcome)
     }
 
     /// Ends a host drain if all VMs have left the host or the remaining ones cannot migrate.

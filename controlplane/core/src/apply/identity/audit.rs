@@ -178,6 +178,7 @@ fn target_of(command: &Command) -> Option<ResourceId> {
             H::Cordon { host, .. }
             | H::Uncordon { host }
             | H::Drain { host, .. }
+            | H::DrainAcrossSites { host, .. }
             | H::EndDrain { host }
             | H::Replace { host }
             | H::Rename { host, .. }

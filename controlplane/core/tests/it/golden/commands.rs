@@ -184,6 +184,12 @@ samples!(commands: Command {
         parallel: 2,
         operation: operation(2),
     }),
+    "drain-across-sites": Command::Host(HostCommand::DrainAcrossSites { .. }) => Command::Host(HostCommand::DrainAcrossSites {
+        host: host(1),
+        reason: "new disks".to_owned(),
+        parallel: 2,
+        operation: operation(2),
+    }),
     "end-drain": Command::Host(HostCommand::EndDrain { .. }) => Command::Host(HostCommand::EndDrain { host: host(1) }),
     "rename": Command::Vm(VmCommand::Rename { .. }) =>
         Command::Vm(VmCommand::Rename { vm: vm(1), name: name("web-2"), expected: None }),

@@ -43,6 +43,11 @@ pub(crate) async fn drain(
             ctx.caller.require(&ctx.api.cluster.state(), Verb::Read, kind, None)?;
         }
     }
+    let across_sites = request.across_sites;
+    if across_sites {
+        // A role in a site is not enough.
+        ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Hosts, None)?;
+    }
     let dry_run = ctx.params.flag("dry_run")?;
     check_bounds("", &request)?;
     let reason = request.reason.unwrap_or_else(|| DEFAULT_REASON.to_owned());
@@ -51,19 +56,19 @@ pub(crate) async fn drain(
         let read = ctx.read_latest().await?;
         let respond = move || {
             let host = find::host(&read.state, &ctx.target)?;
-            Ok(ApiResponse::ok(&plan(&read.state, host)).read_from(&read))
+            let assumed = across_sites.then(|| {
+                drain::assume_across_sites(&read.state, host.meta.id, ctx.new_operation())
+            });
+            let state: &State = assumed.as_ref().unwrap_or(&*read.state);
+            Ok(ApiResponse::ok(&plan(state, host)).read_from(&read))
         };
         return run_blocking(respond).await;
     }
     let operation = ctx.new_operation();
-    let command = |host| {
-        HostCommand::Drain {
-            host,
-            reason,
-            parallel: parallel.unwrap_or(drain::ADAPTIVE_PARALLELISM),
-            operation,
-        }
-        .into()
+    let parallel = parallel.unwrap_or(drain::ADAPTIVE_PARALLELISM);
+    let command = |host| match across_sites {
+        true => HostCommand::DrainAcrossSites { host, reason, parallel, operation }.into(),
+        false => HostCommand::Drain { host, reason, parallel, operation }.into(),
     };
     let change = ctx.change_target::<HostSpec>(command).await?;
     let Outcome::Drain { host, operation } = change.outcome else {

@@ -146,6 +146,7 @@ fn the_operator_of_a_site_operates_it_and_cannot_cross_into_another() {
         let operation = stop["operation"]["id"].as_str().unwrap();
         call(&format!("GET /operations/{operation}"), None).expect(status);
     }
+    call("POST /hosts/near/drain", Some(json!({ "across_sites": true }))).expect(403);
     let drain = call("POST /hosts/near/drain", None).expect(202).json;
     call(&format!("GET /operations/{}", drain["operation"]["id"].as_str().unwrap()), None)
         .expect(200);
