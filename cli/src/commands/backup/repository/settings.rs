@@ -42,8 +42,8 @@ pub(crate) struct EditArgs {
     #[arg(long, conflicts_with = "host")]
     no_host: bool,
     /// Let the hosts of all sites use the repository again
-    #[arg(long, conflicts_with = "site")]
-    no_site: bool,
+    #[arg(long, conflicts_with = "only_site")]
+    all_sites: bool,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -69,11 +69,11 @@ struct SettingsArgs {
     #[arg(long, value_name = "DAYS")]
     lock_days: Option<u32>,
     /// Let only the hosts of this site use and maintain the repository
-    #[arg(long, conflicts_with = "default")]
-    site: Option<Name>,
+    #[arg(long, value_name = "SITE", conflicts_with = "default")]
+    only_site: Option<Name>,
     /// Name the S3 server's site, whose bandwidth cap then does not apply
-    #[arg(long, value_name = "SITE")]
-    server_site: Option<Name>,
+    #[arg(long)]
+    site: Option<Name>,
     /// Verify all backups at this interval instead of weekly; 0 for never
     #[arg(long, value_name = "DAYS")]
     verify_days: Option<u32>,
@@ -98,11 +98,9 @@ impl SettingsArgs {
     fn apply(self, mut spec: RepositorySettings) -> CliResult<RepositorySettings> {
         if let RepositoryLocation::S3 { lock_days, site, .. } = &mut spec.location {
             *lock_days = self.lock_days.unwrap_or(*lock_days);
-            *site = self.server_site.or(site.take());
-        } else if self.lock_days.is_some() || self.server_site.is_some() {
-            return Err(CliError::new(
-                "--lock-days and --server-site apply only to S3 repositories",
-            ));
+            *site = self.site.or(site.take());
+        } else if self.lock_days.is_some() || self.site.is_some() {
+            return Err(CliError::new("--lock-days and --site apply only to S3 repositories"));
         }
         if let Some(path) = &self.key_file {
             // Parsing keeps a recovery key from being sent to the cluster.
@@ -116,7 +114,7 @@ impl SettingsArgs {
         }
         spec.default |= self.default;
         spec.host = self.host.or(spec.host);
-        spec.site = self.site.or(spec.site);
+        spec.site = self.only_site.or(spec.site);
         spec.control_plane_key = self.control_plane_key.or(spec.control_plane_key);
         spec.verify_days = self.verify_days.or(spec.verify_days);
         let keep = &mut spec.retention;
@@ -166,7 +164,7 @@ pub(super) fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     }
     spec.secrets = args.new_credentials.then(credentials).transpose()?;
     spec.host.take_if(|_| args.no_host);
-    spec.site.take_if(|_| args.no_site);
+    spec.site.take_if(|_| args.all_sites);
     spec.projects.retain(|_| !args.allow_all);
     let spec = args.settings.apply(spec)?;
     let body = json!({ "name": meta.name, "labels": meta.labels, "spec": spec });
