@@ -33,10 +33,11 @@ LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-cli
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack busybox-static cpio gzip iproute2 util-linux procps
      libguestfs0"
 TEST="curl e2fsprogs fdisk mtools ntfs-3g python3-venv xfsprogs
-      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign"
+      bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign
+      ipmitool openipmi"
 STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"
 HOSTS="$STORAGE_SERVERS minisign mmdebstrap mtools nbdkit openssh-client python3-pytest syslinux"
-INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra lvm2 pebble rsyslog"
+INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra fence-agents lvm2 openssl pebble rsyslog"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"

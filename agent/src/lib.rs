@@ -13,6 +13,7 @@
 //! | `replication` | disk replicas on other hosts |
 //! | [`telemetry`] | collecting, spooling and sending metrics |
 //! | [`fencing`] | the lease file, the fencer and the watchdog |
+//! | [`power`] | the BMCs of other hosts |
 //! | [`journal`] | durable desired state |
 //! | [`storage`] | pools, VM files, volumes and the image cache |
 //! | [`network`] | the network service and its client |
@@ -34,6 +35,7 @@ pub mod hypervisor;
 pub mod journal;
 mod migration;
 pub mod network;
+pub mod power;
 mod replication;
 pub mod runtime;
 pub mod storage;

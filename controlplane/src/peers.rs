@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use novacron_protocol::power::POWER_CALL_TIMEOUT;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
@@ -120,6 +121,9 @@ impl PeerSessions {
         Ok(match request {
             CallRequest::Screenshot { .. } => {
                 session.call_within(class, request, SCREENSHOT_TIMEOUT).await?
+            }
+            CallRequest::Power { .. } => {
+                session.call_within(class, request, POWER_CALL_TIMEOUT).await?
             }
             _ => session.call(class, request).await?,
         })

@@ -16,6 +16,7 @@ use crate::metrics::query::{self, LabelMatcher, SeriesQuery};
 use crate::network::hostname::GuestHostname;
 use crate::network::security::{SecurityGroupSpec, SecurityRule};
 use crate::network::{AddressReservation, NetworkLink, NetworkSpec, PortForward, Subnet};
+use crate::power::{BMC_CREDENTIAL_LEN_MAX, BmcSettings};
 use crate::schedule::{ScheduleAction, ScheduleSettings};
 use crate::scheduling::cost::PowerModel;
 use crate::scheduling::dedicated::DedicatedResources;
@@ -163,6 +164,7 @@ crate::bounds! {
         lease as "lease_ms": between(limits::LEASE_MIN, limits::LEASE_MAX),
         startup_grace as "startup_grace_ms": between(0, limits::STARTUP_GRACE_MAX),
     };
+    BmcSettings { user: line(1, BMC_CREDENTIAL_LEN_MAX), cipher_suite: between(1, 17) };
     WhatIfAddition { count: between(1, limits::WHAT_IF_VMS_MAX) };
 
     NetworkSpec {

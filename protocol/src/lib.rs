@@ -19,6 +19,7 @@ pub mod migration;
 pub mod network;
 #[cfg(feature = "planted")]
 pub mod planted;
+pub mod power;
 pub mod schedule;
 pub mod scheduling;
 pub mod site;

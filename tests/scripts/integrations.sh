@@ -34,4 +34,7 @@ install_from_conda vault vault=2.0
 if [ ! -x "$dir/python/bin/schemathesis" ] || [ ! -x "$dir/python/bin/openapi-python-client" ]; then
     "$dir/python/bin/pip" install --quiet 'schemathesis==4.32.*' 'openapi-python-client==0.29.*'
 fi
+if [ ! -x "$dir/python/bin/sushy-emulator" ]; then
+    "$dir/python/bin/pip" install --quiet 'sushy-tools==2.2.*'
+fi
 exec tests/scripts/monitoring.sh "$@"

@@ -21,6 +21,7 @@ use novacron_protocol::storage::pool::PoolState;
 
 pub mod agent;
 pub mod binaries;
+pub mod bmc;
 pub mod ceph;
 pub mod cli;
 pub mod copies;

@@ -2,6 +2,7 @@
 
 mod backup_files;
 mod export;
+mod power;
 mod serial;
 mod upgrade;
 
@@ -157,6 +158,7 @@ impl RpcHandler {
             CallRequest::InjectFault(NodeFault::KillVm(vm)) => {
                 self.kill(vm).await.map_or_else(CallResponse::Rejected, |()| CallResponse::Done)
             }
+            CallRequest::Power { ref bmc, action } => power::handle(bmc, action).await,
             CallRequest::HostState => self.host_state().await,
             CallRequest::Snapshots { vm } => {
                 let vms = self.vms.clone();

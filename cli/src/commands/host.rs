@@ -1,6 +1,7 @@
 //! `novacron host`: manages hypervisor hosts.
 
 mod drain;
+mod power;
 mod replace;
 
 use clap::Subcommand;
@@ -71,6 +72,15 @@ pub(crate) enum HostCommand {
         #[arg(long)]
         all: bool,
     },
+    /// Set the BMC through which the other hosts of a site switch a host on and off
+    ///
+    /// Asks for the password, or reads it from standard input.
+    #[command(after_help = "Examples:
+  novacron host bmc h1 --ipmi 192.168.12.21 --user admin
+  novacron host bmc h2 --redfish 192.168.12.22 --system 1 --user admin --insecure <password.txt")]
+    Bmc(power::BmcArgs),
+    /// Read or switch a host's power through its BMC; guests get no time to shut down
+    Power(power::PowerArgs),
     /// Cordon a host and migrate all its VMs to other hosts
     ///
     /// Running VMs are migrated live. The plan is printed first, and the drain does not start if
@@ -183,6 +193,8 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             )
         }
         HostCommand::Replace(args) => replace::run(invocation, &args),
+        HostCommand::Bmc(args) => power::set_bmc(invocation, args),
+        HostCommand::Power(args) => power::power(invocation, &args),
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),
         HostCommand::Drain { host, dry_run: true, options, .. } => {
@@ -308,6 +320,9 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
         .push("joined", Cell::new(host.meta.created_at));
     if let Some(taints) = rules::joined(&host.spec.taints) {
         fields.push("taints", Cell::new(taints));
+    }
+    if let Some(bmc) = &host.bmc {
+        fields.push("BMC", Cell::new(format!("{} at {}", bmc.protocol, bmc.address)));
     }
     for (name, value) in cloud::host_fields(host) {
         fields.push(name, value);

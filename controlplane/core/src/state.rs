@@ -17,6 +17,7 @@ mod network;
 mod peer;
 mod policy;
 mod pool;
+mod power;
 mod project;
 mod recovery;
 pub mod references;

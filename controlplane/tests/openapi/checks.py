@@ -37,6 +37,7 @@ RULES = {
         r"a service account cannot have|for the action |a reboot takes no|or ask for a reboot",
         r"applies only to (Ceph|shared pools)|is required for (Ceph|S3)|/path: must be an absolute path$",
         r"/forwards: must be empty|must not be (empty|set) with NAT|/subnets/\d+/\S+: must be (in|an address of) ",
+        r" for (ipmi|redfish)$",
         r"/target: (the URL must|a mail password|cannot use the mail)|/slot: must be 0 to [36],",
     ],
     "compares the entries of a list, or limits their total": [
@@ -57,6 +58,7 @@ FORMATS = {
     "command-word": ["true", "--flag", "two words"],
     "cron": ["@daily", "*/5 * * * *", "0 3 1-7 jan mon"],
     "daily-window": ["22:00-06:00", "00:00-23:59"],
+    "dial-address": ["127.0.0.1:1", "localhost:1", "[::1]:1"],
     "host-port": ["127.0.0.1", "localhost:3300", "[::1]:6789"],
     "http-url": ["http://127.0.0.1:1/hook", "https://localhost:1"],
     "image-source": ["http://127.0.0.1:1/disk.qcow2"],

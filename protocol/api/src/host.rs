@@ -1,6 +1,7 @@
 //! Hypervisor hosts.
 
 use novacron_protocol::host::{Connectivity, HostCpu, HostNetworks, HostPlatform, ResourceAmounts};
+use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::dedicated::DedicatedPoolView;
 use novacron_protocol::scheduling::rules::Taint;
@@ -139,6 +140,9 @@ pub struct HostView {
     /// The secret that holds the credentials of a cloud host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<SecretRef>,
+    /// The host's BMC, without its password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bmc: Option<BmcSettings>,
     /// Number of VMs placed on the host.
     pub vms: u32,
 }

@@ -29,6 +29,7 @@ pub mod operation;
 pub mod page;
 pub mod page_token;
 pub mod pool;
+pub mod power;
 pub mod problem;
 pub mod repository;
 pub mod resource;

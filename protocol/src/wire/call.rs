@@ -17,6 +17,7 @@ use crate::identity::pki::{TrustBundle, TrustStatus};
 use crate::identity::secret::SymmetricKey;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
+use crate::power::{BmcAccess, HostPower, PowerAction};
 use crate::schedule::RunReport;
 use crate::storage::export::ExportFile;
 use crate::storage::missing::DiskIds;
@@ -192,6 +193,8 @@ pub enum CallRequest {
     StateDigests,
     /// Fetches the progress of the copy that fills or moves the VM or volume with this id.
     CopyProgress(crate::ObjectId),
+    /// Asks an agent to apply `action`, if any, through the BMC of another host, and to read the power.
+    Power { bmc: Box<BmcAccess>, action: Option<PowerAction> },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -283,6 +286,8 @@ pub enum CallResponse {
     StateDigests(Vec<(LogIndex, Digest)>),
     /// `None` if no such copy is running.
     CopyProgress(Option<crate::storage::copy::CopyProgress>),
+    /// What the BMC reported after the action of [`CallRequest::Power`].
+    Power(HostPower),
 }
 
 /// Result of a command that was forwarded to the leader.

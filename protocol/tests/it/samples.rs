@@ -19,6 +19,7 @@ use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
+use novacron_protocol::power::{BmcAccess, BmcPassword, HostPower, PowerAction};
 use novacron_protocol::storage::copy::CopyProgress;
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::{FileRole, ImageManifest};
@@ -582,6 +583,13 @@ samples!(request: CallRequest {
         CallRequest::RecordBackup(Box::new(values::backup_report())),
     "backup-progress": CallRequest::BackupProgress { manifest: _ } =>
         CallRequest::BackupProgress { manifest: values::backup_report().request.manifest },
+    "power": CallRequest::Power { .. } => CallRequest::Power {
+        bmc: Box::new(BmcAccess {
+            settings: serde_json::from_str(r#"{"protocol": "ipmi", "address": "192.0.2.21:623", "user": "admin"}"#).unwrap(),
+            password: BmcPassword("sample".to_owned()),
+        }),
+        action: Some(PowerAction::Cycle),
+    },
     "copy-progress": CallRequest::CopyProgress(_) =>
         CallRequest::CopyProgress(novacron_protocol::ObjectId::from_uuid(vm().as_uuid())),
     "maintenance": CallRequest::Maintenance(_) =>
@@ -735,6 +743,7 @@ samples!(response: CallResponse {
         CallResponse::BackupFiles(FileReply::File { size_bytes: 7 }),
     "backup-progress": CallResponse::BackupProgress(_) =>
         CallResponse::BackupProgress(Some(BackupProgress { percent: 5, ..Default::default() })),
+    "power": CallResponse::Power(_) => CallResponse::Power(HostPower::Off),
     "copy-progress": CallResponse::CopyProgress(_) =>
         CallResponse::CopyProgress(Some(CopyProgress { percent: 5, elapsed: novacron_protocol::Millis(9) })),
     "maintenance": CallResponse::Maintenance(_) => CallResponse::Maintenance(StepStatus::Done(Box::default())),

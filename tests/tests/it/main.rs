@@ -4,6 +4,7 @@
 
 mod apply;
 mod backups;
+mod bmc;
 mod chaos;
 mod clocks;
 mod drain;

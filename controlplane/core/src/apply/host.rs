@@ -4,6 +4,7 @@ pub(super) mod cloud;
 mod drain;
 mod failover;
 mod ha;
+mod power;
 mod resync;
 
 use novacron_protocol::host::{Connectivity, HostInventory};

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::power::PowerAction;
 use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::storage::pool::DesiredPool;
 use novacron_protocol::storage::replica::{DesiredReplica, ObservedReplica, ReplicationSide};
@@ -12,6 +13,7 @@ use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{ByteCount, Generation, HostId, Name, OperationId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::resources::host::HostBmc;
 use crate::store::Spec as _;
 
 /// A command on a host, or a report from its agent.
@@ -87,6 +89,11 @@ pub enum HostCommand {
     Rename { host: HostId, name: Name },
     /// Like `Drain`, but a VM that fits nowhere in the host's site may go to another site.
     DrainAcrossSites { host: HostId, reason: String, parallel: u32, operation: OperationId },
+    /// Sets or removes a host's BMC.
+    SetBmc { host: HostId, bmc: Option<Box<HostBmc>> },
+    /// Admits and records a request to a host's BMC, before it is sent. Without `force`, it must not
+    /// cut the power of a host that is up and has VMs.
+    RequestPower { host: HostId, action: PowerAction, force: bool },
 }
 
 impl HostCommand {
@@ -111,7 +118,9 @@ impl HostCommand {
             Self::ResyncVms { held, .. } => {
                 held.iter().map(|(vm, _)| vm.spec.version()).fold(Version::FIRST, Version::max)
             }
-            Self::SetCredentials { .. } | Self::DrainAcrossSites { .. } => Version::FEDERATION,
+            Self::SetCredentials { .. } | Self::DrainAcrossSites { .. } | Self::SetBmc { .. } | Self::RequestPower { .. } => {
+                Version::FEDERATION
+            }
             Self::SetInventory { .. }
             | Self::SetConnectivity { .. }
             | Self::Cordon { .. }

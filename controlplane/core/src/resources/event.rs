@@ -197,6 +197,9 @@ pub enum EventKind {
     /// A request was made on a host, without the control plane.
     #[strum(to_string = "host.local-request")]
     HostLocalRequest,
+    /// A host is about to be switched on or off through its BMC.
+    #[strum(to_string = "host.power-requested")]
+    HostPowerRequested,
     /// A host was excluded from placement.
     #[strum(to_string = "host.cordoned")]
     HostCordoned,

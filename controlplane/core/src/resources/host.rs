@@ -7,7 +7,9 @@ use novacron_protocol::encoding::tagged::is_default;
 use novacron_protocol::host::{
     Connectivity, HostCapacity, HostInventory, HostPlatform, PoolCapacity,
 };
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::HOSTS_MAX;
+use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
 use novacron_protocol::site::register::VoterId;
@@ -46,6 +48,15 @@ pub struct HostSpec {
     /// The site to which an admin has assigned the host. It replaces the agent's label `site`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bmc: Option<Box<HostBmc>>,
+}
+
+/// A host's baseboard management controller.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostBmc {
+    pub settings: BmcSettings,
+    pub password: Sealed,
 }
 
 impl Spec for HostSpec {

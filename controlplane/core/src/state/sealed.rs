@@ -35,6 +35,8 @@ pub enum SealPurpose<'a> {
     Repository,
     /// The Ceph key of a storage pool.
     Pool,
+    /// The password of a host's BMC.
+    Bmc,
 }
 
 impl<'a> SealPurpose<'a> {
@@ -52,6 +54,7 @@ impl<'a> SealPurpose<'a> {
             Self::SigningKey => "signing-key".to_owned(),
             Self::Authority => "authority".to_owned(),
             Self::Pool => "pool".to_owned(),
+            Self::Bmc => "bmc".to_owned(),
             Self::Cookie => "cookie".to_owned(),
             Self::Repository => "repository".to_owned(),
         }
@@ -112,6 +115,8 @@ impl State {
             add(Some(ResourceId::Vm(vm.meta.id)), SealPurpose::Project(&vm.meta.project), value);
         }
         for host in self.hosts() {
+            let password = host.spec.bmc.as_ref().map(|bmc| &bmc.password);
+            add(Some(ResourceId::Host(host.meta.id)), SealPurpose::Bmc, password);
             for vm in &host.status.leftovers {
                 let value = vm.spec.cloud_init.sealed_user_data.as_ref();
                 add(Some(ResourceId::Host(host.meta.id)), SealPurpose::of_vm(vm), value);
@@ -171,7 +176,8 @@ impl State {
                     }
                 }
             }
-            Some(ResourceId::Host(id)) => rewrite(&mut all.hosts, id, |_, status| {
+            Some(ResourceId::Host(id)) => rewrite(&mut all.hosts, id, |spec, status| {
+                swap(spec.bmc.as_mut().map(|bmc| &mut bmc.password));
                 for vm in &mut status.leftovers {
                     swap(vm.spec.cloud_init.sealed_user_data.as_mut());
                 }

@@ -16,6 +16,7 @@ mod mixed_hosts;
 mod names;
 mod networks;
 mod pools;
+mod power;
 mod projects;
 mod request_order;
 pub(crate) mod restores;

@@ -3,6 +3,7 @@
 mod cloud;
 mod domain;
 mod drain;
+mod power;
 
 use novacron_api::host::{
     ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms, RenameHost,
@@ -28,6 +29,8 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![delete].map(Route::conditional))
         .with(routes![cordon, uncordon, confirm_down, drain::drain, cloud::set_credentials])
         .with(routes![rename, replace])
+        .with(routes![power::set_bmc, power::remove_bmc].map(power::for_writers))
+        .with(routes![power::get_power, power::set_power].map(power::for_writers))
         .with(routes![domain::list])
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }

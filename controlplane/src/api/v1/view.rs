@@ -154,6 +154,7 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
         platform: host.platform().cloned(),
         cloud: host.cloud().cloned(),
         credentials: host.spec.credentials.clone(),
+        bmc: host.spec.bmc.as_ref().map(|bmc| bmc.settings.clone()),
         vms: host.status.allocated.vms,
     }
 }

@@ -182,6 +182,8 @@ fn target_of(command: &Command) -> Option<ResourceId> {
             | H::EndDrain { host }
             | H::Replace { host }
             | H::Rename { host, .. }
+            | H::SetBmc { host, .. }
+            | H::RequestPower { host, .. }
             | H::ConfirmDown { host, .. }
             | H::RemoveLost { host },
         ) => Some(ResourceId::Host(*host)),

@@ -244,6 +244,12 @@ samples!(commands: Command {
     }),
     "resync-pools": Command::Host(HostCommand::ResyncPools { .. }) =>
         Command::Host(HostCommand::ResyncPools { host: host(2), held: Vec::new() }),
+    "set-bmc": Command::Host(HostCommand::SetBmc { .. }) => HostCommand::SetBmc { host: host(2), bmc: None }.into(),
+    "request-power": Command::Host(HostCommand::RequestPower { .. }) => Command::Host(HostCommand::RequestPower {
+        host: host(2),
+        action: novacron_protocol::power::PowerAction::Cycle,
+        force: false,
+    }),
     "set-credentials": Command::Host(HostCommand::SetCredentials { .. }) =>
         Command::Host(HostCommand::SetCredentials {
             host: host(2),

@@ -198,6 +198,7 @@ samples!(event_kinds: EventKind {
     "backup.boot-test-failed": EventKind::BootTestFailed => EventKind::BootTestFailed,
     "vm.preempted": EventKind::VmPreempted => EventKind::VmPreempted,
     "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
+    "host.power-requested": EventKind::HostPowerRequested => EventKind::HostPowerRequested,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
     "alert.fired": EventKind::AlertFired => EventKind::AlertFired,

@@ -1,0 +1,3 @@
+//! The devices that control the power of a site.
+
+pub mod bmc;

@@ -1,0 +1,51 @@
+//! Stores the BMCs of hosts, and admits requests to them.
+
+use novacron_protocol::HostId;
+use novacron_protocol::power::PowerAction;
+
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome};
+use crate::resources::event::EventKind;
+use crate::resources::host::{HostBmc, HostSpec};
+use crate::resources::{ResourceId, ResourceKind};
+
+impl Transaction<'_> {
+    pub(crate) fn set_bmc(&mut self, id: HostId, bmc: Option<&HostBmc>) -> ApplyResult {
+        let host = self.require_host(id)?;
+        if host.spec.bmc.as_deref() == bmc {
+            return Ok(Outcome::Host(id));
+        }
+        let message = match bmc {
+            Some(_) if host.cloud().is_some() => {
+                return Err(conflict!("cannot set a BMC: {host} is a cloud host"));
+            }
+            Some(HostBmc { settings, password }) => {
+                self.check_sealed(password)?;
+                format!("BMC of {host} set to {} at {}", settings.protocol, settings.address)
+            }
+            None => format!("BMC of {host} removed"),
+        };
+        self.modify::<HostSpec, _>(id, |spec, _| spec.bmc = bmc.cloned().map(Box::new));
+        self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
+        Ok(Outcome::Host(id))
+    }
+
+    pub(crate) fn request_power(
+        &mut self,
+        id: HostId,
+        action: PowerAction,
+        force: bool,
+    ) -> ApplyResult {
+        let (host, vms) = (self.require_host(id)?, self.vms_on(id).count());
+        host.require_bmc()?;
+        if action != PowerAction::On && !force && vms > 0 && self.is_known_up(host) {
+            return Err(conflict!(
+                "cannot cut the power of {host}: it is up and has {vms} VM(s); drain it first, or \
+                 use --force"
+            ));
+        }
+        let message = format!("power {action} of {host} requested by {}", self.actor);
+        self.emit(EventKind::HostPowerRequested, ResourceId::Host(id), message);
+        Ok(Outcome::Host(id))
+    }
+}

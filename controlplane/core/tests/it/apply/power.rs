@@ -1,0 +1,80 @@
+//! The BMCs of hosts: who may use them, and for what.
+
+use novacron_controlplane_core::command::{HostCommand, KeyCommand, ResealedValue};
+use novacron_controlplane_core::outcome::RejectionCode;
+use novacron_controlplane_core::resources::ResourceId;
+use novacron_controlplane_core::resources::host::HostBmc;
+use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::power::PowerAction;
+use novacron_protocol::{Digest, Labels};
+
+use crate::fixture::{Fixture, code, host};
+
+fn add_key(lab: &mut Fixture, id: u32) {
+    let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
+    let key = DataKey { id, fingerprint: Digest([1; 32]), wrapped, created_at: lab.clock() };
+    lab.apply(KeyCommand::Add(key)).unwrap();
+}
+
+fn set_bmc(lab: &mut Fixture, password: &[u8]) {
+    let settings = r#"{"protocol": "ipmi", "address": "192.0.2.21:623", "user": "admin"}"#;
+    let settings = serde_json::from_str(settings).unwrap();
+    let bmc = HostBmc { settings, password: Sealed { key: 1, bytes: password.to_vec() } };
+    lab.apply(HostCommand::SetBmc { host: host(1), bmc: Some(Box::new(bmc)) }).unwrap();
+}
+
+/// Host 1 has a BMC, and shares its site with host 2 but not with host 3.
+fn shop() -> Fixture {
+    let mut lab = Fixture::new();
+    for (n, label) in (1..).zip(["site=a", "site=a", "site=b"]) {
+        lab.add_host(n, 8, 8);
+        let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
+        inventory.labels = Labels::from_pairs([label]).unwrap();
+        lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+    }
+    add_key(&mut lab, 1);
+    set_bmc(&mut lab, b"stored");
+    lab
+}
+
+#[test]
+fn only_connected_peers_of_the_same_site_use_a_bmc() {
+    let mut lab = shop();
+    let clients = |lab: &Fixture| {
+        let owner = lab.state.host(host(1)).unwrap();
+        Vec::from_iter(lab.state.bmc_clients(owner).map(|it| it.meta.id))
+    };
+    assert_eq!(clients(&lab), [host(2)]);
+    let hosts = vec![(host(2), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    assert!(clients(&lab).is_empty());
+}
+
+#[test]
+fn cutting_the_power_of_a_running_host_with_vms_needs_force() {
+    let mut lab = shop();
+    let request = |n, action, force| HostCommand::RequestPower { host: host(n), action, force };
+    assert_eq!(code(lab.apply(request(2, PowerAction::On, true))), RejectionCode::Conflict);
+    lab.apply(request(1, PowerAction::Off, false)).unwrap();
+    lab.run_vm(1, "till", 1);
+    for action in [PowerAction::Off, PowerAction::Cycle] {
+        assert_eq!(code(lab.apply(request(1, action, false))), RejectionCode::Conflict);
+        lab.apply(request(1, action, true)).unwrap();
+    }
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    lab.apply(request(1, PowerAction::Off, false)).unwrap();
+}
+
+#[test]
+fn bmc_password_survives_a_key_rotation() {
+    let mut lab = shop();
+    add_key(&mut lab, 2);
+    assert_eq!(code(lab.apply(KeyCommand::Retire { key: 1 })), RejectionCode::Conflict);
+    let (holder, new) = (Some(ResourceId::Host(host(1))), Sealed { key: 2, bytes: vec![2] });
+    let value = ResealedValue { holder, old: Digest::of(b"stored"), new };
+    lab.apply(KeyCommand::Reseal(vec![value])).unwrap();
+    lab.apply(KeyCommand::Retire { key: 1 }).unwrap();
+}
