@@ -7,6 +7,7 @@
 
 mod admin_requests;
 pub mod admin_socket;
+mod bmc_watch;
 mod calls;
 pub mod check;
 mod drift_check;
@@ -306,6 +307,7 @@ pub async fn run_with(
         () = systemd::feed_watchdog(alive) => Ok(()),
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
         () = Box::pin(collector.run(samples, || assigned_vms(inputs_tx.clone()))) => Ok(()),
+        () = Box::pin(bmc_watch::run(inputs_tx.clone())) => Ok(()),
         () = replicator.run() => Ok(()),
         () = Box::pin(backups.report(uplink.links())) => Ok(()),
         () = Box::pin(schedules.run()) => Ok(()),

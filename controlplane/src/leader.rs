@@ -439,6 +439,13 @@ fn send_desired_set(
             Err(error) => tracing::error!(pool = %pool.name, %error, "cannot read the key"),
         }
     }
+    for peer in set.site.iter_mut().flat_map(|site| &mut site.peers) {
+        match keyring.open_bmc(state, peer) {
+            Ok(()) => {}
+            Err(KeyringError::Locked(_)) => return false,
+            Err(error) => tracing::error!(host = %peer.name, %error, "cannot read a BMC password"),
+        }
+    }
     for access in &mut set.repositories {
         match keyring.open_repository(access) {
             Ok(()) => {}

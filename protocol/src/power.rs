@@ -15,6 +15,8 @@ const IPMI_PASSWORD_LEN_MAX: usize = 20;
 pub const SWITCH_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time for the RPC of any [`PowerAction`]. A cycle switches twice.
 pub const POWER_CALL_TIMEOUT: Duration = Duration::from_secs(2 * SWITCH_TIMEOUT.as_secs() + 10);
+/// Time for the control plane and the site to notice that a fenced host is silent.
+pub const FENCE_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The protocol that a BMC speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,9 @@
 //!   revoke. That is how two hosts agree to run on while the uplink is down.
 //! - `standby`: a host has the lease of a silent peer revoked, and claims the VMs that the peer has
 //!   offered to it.
+//! - `bmc`: where that lease cannot be revoked, the peer's BMC may say that it is off.
 
+mod bmc;
 pub mod consensus;
 mod contact;
 mod holder;
@@ -104,6 +106,8 @@ pub(crate) struct SiteMember {
     answers: BTreeMap<VoterId, VoterAnswer>,
     /// When each peer last asked for a lease.
     asked_at: BTreeMap<HostId, Duration>,
+    /// When each peer last sent any message.
+    heard_at: BTreeMap<HostId, Duration>,
     /// The generation of the desired set that the peers require of this host.
     fence: Generation,
     is_confirmed: bool,
@@ -149,6 +153,7 @@ impl SiteMember {
             is_dirty: false,
             answers: BTreeMap::new(),
             asked_at: BTreeMap::new(),
+            heard_at: BTreeMap::new(),
             fence: Generation(0),
             is_confirmed: options.inherited.is_confirmed,
             unverified_since: now,
@@ -253,6 +258,11 @@ impl SiteMember {
         let Some(site) = assigned.site.as_deref().filter(|_| message.is_valid()) else {
             return false;
         };
+        if let VoterId::Host(peer) = from
+            && site.knows(peer)
+        {
+            self.heard_at.insert(peer, now);
+        }
         let is_ours =
             |record: &LeaseRecord| record.host == self.options.host || site.knows(record.host);
         match (from, message) {

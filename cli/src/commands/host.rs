@@ -81,6 +81,14 @@ pub(crate) enum HostCommand {
     Bmc(power::BmcArgs),
     /// Read or switch a host's power through its BMC; guests get no time to shut down
     Power(power::PowerArgs),
+    /// Power a host off through its BMC, and fail over its HA VMs once the BMC confirms it
+    Fence {
+        /// Name or ID of the host
+        host: String,
+        /// Fence the host even if it is up and has VMs
+        #[arg(long)]
+        force: bool,
+    },
     /// Cordon a host and migrate all its VMs to other hosts
     ///
     /// Running VMs are migrated live. The plan is printed first, and the drain does not start if
@@ -195,6 +203,9 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Bmc(args) => power::set_bmc(invocation, args),
         HostCommand::Power(args) => power::power(invocation, &args),
+        HostCommand::Fence { host, force } => {
+            report(power::fence(invocation, &host, force)?, "off; its HA VMs start elsewhere")
+        }
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),
         HostCommand::Drain { host, dry_run: true, options, .. } => {

@@ -58,6 +58,7 @@ fn documented_command_lines_parse() {
         "host bmc h1 --redfish 192.168.12.22 --system 1 --user admin --insecure",
         "host bmc h1 --remove",
         "host power cycle h1 --force",
+        "host fence h1",
         "ha status",
         "ha disarm --reason work",
         "ha arm",

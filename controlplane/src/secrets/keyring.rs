@@ -14,10 +14,12 @@ use novacron_daemon::Clock;
 use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
+use novacron_protocol::power::BmcPassword;
 use novacron_protocol::scheduling::cloud::{CloudCredentials, DesiredCloud};
 use novacron_protocol::storage::pool::{DesiredPool, PoolSecret};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::wire::site::SitePeer;
 use novacron_protocol::{Digest, MemberId};
 use tokio::sync::watch;
 
@@ -156,6 +158,17 @@ impl Keyring {
         if let Some((project, sealed)) = cloud.sealed.take() {
             let plain = self.open_cached(SealPurpose::Project(&project), &sealed)?;
             cloud.credentials = Some(CloudCredentials(into_text(plain)?));
+        }
+        Ok(())
+    }
+
+    /// Fills in the password of the BMC of `peer`. If that fails, `peer` is left without a BMC.
+    pub(crate) fn open_bmc(&self, state: &State, peer: &mut SitePeer) -> Result<(), KeyringError> {
+        let stored = state.host(peer.id).and_then(|host| host.spec.bmc.as_deref());
+        if let Some((mut access, stored)) = peer.bmc.take().zip(stored) {
+            let plain = self.open_cached(SealPurpose::Bmc, &stored.password)?;
+            access.password = BmcPassword(into_text(plain)?);
+            peer.bmc = Some(access);
         }
         Ok(())
     }

@@ -24,6 +24,15 @@ pub struct SetPower {
     pub force: bool,
 }
 
+/// Request body of `POST /hosts/{host}/fence`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FenceHost {
+    /// Whether to fence a host that has VMs and is known to be up.
+    #[serde(default)]
+    pub force: bool,
+}
+
 /// A host's power, as its BMC has just reported it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PowerView {

@@ -13,6 +13,7 @@ use crate::limits::{
     HOSTS_MAX, LEASE_RECORD_VMS_MAX, SITE_EVENTS_PER_REPORT_MAX, SITE_VOTERS_MAX, TEXT_LEN_MAX,
     VMS_PER_HOST_MAX,
 };
+use crate::power::BmcAccess;
 use crate::site::FailoverTimers;
 use crate::site::register::{LeaseRecord, Ownership, Proposal, RecordVersion, Register, VoterId};
 use crate::{Generation, HostId, Millis, Name, Timestamp, VmId};
@@ -94,6 +95,9 @@ pub struct DesiredSite {
     pub witness: u64,
     /// Whether this host is one of the site's voters.
     pub is_voter: bool,
+    /// Whether this host has a BMC, on whose word a peer may take its VMs over.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_bmc: bool,
     /// The site's present and recent voters, and the hosts that share a VM with this one. Sorted by
     /// id, and without this host.
     pub peers: Vec<SitePeer>,
@@ -125,6 +129,9 @@ pub struct SitePeer {
     /// When the host rejoined with a new key. Its earlier certificates are revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rejoined_at: Option<Timestamp>,
+    /// Only the voters of a site get each other's BMCs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bmc: Option<Box<BmcAccess>>,
 }
 
 impl DesiredSite {

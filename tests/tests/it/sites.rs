@@ -1,5 +1,7 @@
 //! A shop behind NAT keeps its HA VMs running, and fails over, with and without its uplink.
 
+mod power;
+
 use std::fs;
 use std::time::{Duration, Instant};
 

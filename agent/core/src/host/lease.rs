@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_protocol::power::BmcAccess;
 use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
 use novacron_protocol::vm::{DiskOrigin, OnDisconnect, StopMode, TargetState};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
@@ -84,6 +85,24 @@ impl HostReconciler {
         self.handle_now(now);
         self.step_site();
         self.site.take_over(now, peer, cause)
+    }
+
+    /// Lists the silent peers whose VMs can fail over only if their BMC says that they are off.
+    pub fn bmcs_to_ask(&self, now: Duration) -> Vec<(HostId, BmcAccess)> {
+        self.site.bmcs_to_ask(now)
+    }
+
+    /// Handles the answer "off" of the BMC of `peer`. `asked_at` is a time before the question was
+    /// sent. Returns the VMs that this host will start.
+    pub fn handle_peer_off(
+        &mut self,
+        now: Duration,
+        peer: HostId,
+        asked_at: Duration,
+    ) -> Vec<VmId> {
+        self.handle_now(now);
+        self.step_site();
+        self.site.handle_peer_off(now, peer, asked_at)
     }
 
     /// Whether `peer` answers this host's requests for a lease.

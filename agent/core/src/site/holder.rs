@@ -108,8 +108,10 @@ impl SiteMember {
         {
             return;
         }
-        // The control plane hears of such a takeover as soon as anyone can tell it.
+        // The control plane hears of such a takeover as soon as anyone can tell it. One on the word of
+        // a BMC has no person behind it who would keep this host off until then.
         let is_informed = !self.notes.has_unverified_vms
+            && !site.has_bmc
             && self.answers.values().any(|answer| time.now < answer.contact.until);
         let mut silent = self.standby_hosts();
         silent.retain(|peer| !self.answers.contains_key(&VoterId::Host(*peer)));

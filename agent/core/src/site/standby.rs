@@ -145,7 +145,7 @@ impl SiteMember {
     }
 
     /// Lists the VMs that `record` offers to this host and that it could start, as claimed by it.
-    fn claims(
+    pub(super) fn claims(
         &self,
         now: Duration,
         record: &LeaseRecord,

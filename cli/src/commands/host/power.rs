@@ -1,13 +1,13 @@
-//! `novacron host bmc` and `power`: control a host's power through its BMC.
+//! `novacron host bmc`, `power` and `fence`: control a host's power through its BMC.
 
 use std::net::IpAddr;
 
 use clap::{Args, ValueEnum};
 use novacron_api::host::HostView;
-use novacron_api::power::{PowerView, SetBmc, SetPower};
+use novacron_api::power::{FenceHost, PowerView, SetBmc, SetPower};
 use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::power::{
-    BmcPassword, BmcProtocol, BmcSettings, POWER_CALL_TIMEOUT, PowerAction,
+    BmcPassword, BmcProtocol, BmcSettings, FENCE_SETTLE_TIMEOUT, POWER_CALL_TIMEOUT, PowerAction,
 };
 use novacron_protocol::{DialAddress, LocalName};
 
@@ -107,4 +107,17 @@ pub(super) fn power(invocation: &Invocation, args: &PowerArgs) -> CliResult {
     let answer: JsonResponse<PowerView> =
         client.execute(&request.extend_timeout(POWER_CALL_TIMEOUT))?.json()?;
     invocation.output.print(&answer.value, format!("{} is {}\n", meta.name, answer.view.power))
+}
+
+pub(super) fn fence(
+    invocation: &Invocation,
+    host: &str,
+    force: bool,
+) -> CliResult<JsonResponse<HostView>> {
+    let client = invocation.client()?;
+    let id = resolve::find::<HostView>(client, host)?.view.meta.id;
+    let request = ApiRequest::post_json(&format!("/hosts/{id}/fence"), &FenceHost { force });
+    Ok(client
+        .execute(&request.extend_timeout(POWER_CALL_TIMEOUT + FENCE_SETTLE_TIMEOUT))?
+        .json()?)
 }

@@ -28,7 +28,7 @@ pub(super) fn group() -> RouteGroup {
         .with([crud::list::<HostSpec>(), crud::get::<HostSpec>(), crud::update::<HostSpec>()])
         .with(routes![delete].map(Route::conditional))
         .with(routes![cordon, uncordon, confirm_down, drain::drain, cloud::set_credentials])
-        .with(routes![rename, replace])
+        .with(routes![rename, replace, power::fence])
         .with(routes![power::set_bmc, power::remove_bmc].map(power::for_writers))
         .with(routes![power::get_power, power::set_power].map(power::for_writers))
         .with(routes![domain::list])

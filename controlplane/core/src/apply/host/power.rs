@@ -25,7 +25,10 @@ impl Transaction<'_> {
             }
             None => format!("BMC of {host} removed"),
         };
+        let voters = self.site_voters(host.site_name()).to_vec();
         self.modify::<HostSpec, _>(id, |spec, _| spec.bmc = bmc.cloned().map(Box::new));
+        // The views of the site do not show a change of the password.
+        self.resend_desired(voters);
         self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::power::{BmcAccess, BmcPassword};
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::hello::Peer;
@@ -98,6 +99,15 @@ impl Transaction<'_> {
         let mut ids =
             BTreeSet::from_iter(voters.iter().copied().chain(partners).chain(host.lease_voters()));
         ids.remove(&id);
+        let bmc_of = |other: &Host| {
+            let are_voters = voters.contains(&id) && voters.contains(&other.meta.id);
+            let bmc =
+                other.spec.bmc.as_ref().filter(|_| are_voters && host.may_use_bmc_of(other))?;
+            Some(Box::new(BmcAccess {
+                settings: bmc.settings.clone(),
+                password: BmcPassword::default(),
+            }))
+        };
         let peer = |other: &Host| SitePeer {
             id: other.meta.id,
             name: other.meta.name.clone(),
@@ -106,6 +116,7 @@ impl Transaction<'_> {
             is_down: other.status.connectivity == Connectivity::Down,
             fence: other.status.fence,
             rejoined_at: self.rejoined.get(&other.meta.id).copied(),
+            bmc: bmc_of(other),
         };
         let is_voter = voters.contains(&id);
         let members = self.hosts_in_site(name).take_while(|_| is_voter);
@@ -122,6 +133,7 @@ impl Transaction<'_> {
             link_caps,
             witness: self.witness().installation,
             is_voter,
+            has_bmc: host.spec.bmc.is_some(),
             peers: ids.iter().filter_map(|id| self.host(*id)).map(peer).collect(),
             others,
             rejoined,
@@ -144,5 +156,6 @@ fn facts_for_peers(host: &Host) -> impl PartialEq {
     let (status, site) = (&host.status, host.site_name());
     let is_down = status.connectivity == Connectivity::Down;
     let place = (site, host.is_in_site(site), host.address());
-    (&host.meta.name, place, is_down, status.fence, status.key, status.needs_resync)
+    let bmc = (host.spec.bmc.as_ref().map(|bmc| &bmc.settings), host.spec.site.is_some());
+    (&host.meta.name, place, is_down, status.fence, status.key, status.needs_resync, bmc)
 }

@@ -1,6 +1,6 @@
 //! The BMCs of hosts: who may use them, and for what.
 
-use novacron_controlplane_core::command::{HostCommand, KeyCommand, ResealedValue};
+use novacron_controlplane_core::command::{HostCommand, KeyCommand, ResealedValue, SiteCommand};
 use novacron_controlplane_core::outcome::RejectionCode;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::host::HostBmc;
@@ -77,4 +77,21 @@ fn bmc_password_survives_a_key_rotation() {
     let value = ResealedValue { holder, old: Digest::of(b"stored"), new };
     lab.apply(KeyCommand::Reseal(vec![value])).unwrap();
     lab.apply(KeyCommand::Retire { key: 1 }).unwrap();
+}
+
+#[test]
+fn voters_get_the_bmcs_of_their_site_and_hear_of_a_new_password() {
+    let mut lab = shop();
+    for (site, voters) in [("a", vec![host(1), host(2)]), ("b", vec![host(3)])] {
+        let command = SiteCommand::SetVoters { site: site.to_owned(), voters };
+        lab.apply(novacron_controlplane_core::Command::Site(command)).unwrap();
+    }
+    let view = |n| {
+        let site = lab.state.desired_set(host(n)).unwrap().site.unwrap();
+        (site.has_bmc, site.peers.iter().filter(|peer| peer.bmc.is_some()).count())
+    };
+    assert_eq!([1, 2, 3].map(view), [(true, 0), (false, 1), (false, 0)]);
+    let before = lab.state.desired_set(host(2)).unwrap().generation;
+    set_bmc(&mut lab, b"another");
+    assert!(lab.state.desired_set(host(2)).unwrap().generation > before);
 }

@@ -2,18 +2,23 @@
 //!
 //! A BMC is on its site's LAN, which members may not reach. Another host of the site talks to it.
 
+use std::time::Duration;
+
 use novacron_api::ProblemCode;
 use novacron_api::host::HostView;
-use novacron_api::power::{PowerView, SetBmc, SetPower};
+use novacron_api::power::{FenceHost, PowerView, SetBmc, SetPower};
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::command::HostCommand;
+use novacron_controlplane_core::command::{FailoverScope, HostCommand};
 use novacron_controlplane_core::resources::host::{Host, HostBmc, HostSpec};
 use novacron_controlplane_core::state::sealed::SealPurpose;
 use novacron_protocol::HostRef;
 use novacron_protocol::identity::access::{AccessKind, Verb};
-use novacron_protocol::power::{BmcAccess, BmcPassword, HostPower, PowerAction};
+use novacron_protocol::power::{
+    BmcAccess, BmcPassword, FENCE_SETTLE_TIMEOUT, HostPower, PowerAction,
+};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
+use tokio::time::{Instant, sleep};
 
 use crate::api::crud::handlers::respond_with_target;
 use crate::api::http::problem::{check_fields, unexpected_response};
@@ -21,6 +26,8 @@ use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::Route;
 use crate::api::v1::view;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Even a reading logs in to the BMC, which has few sessions and may lock its user out.
 pub(super) fn for_writers(route: Route) -> Route {
@@ -96,6 +103,40 @@ pub(crate) async fn set_power(ctx: RequestContext, Json(request): Json<SetPower>
     ctx.change(HostCommand::RequestPower { host: host.meta.id, action, force }).await?;
     let power = client.call(&ctx, Some(action)).await?;
     Ok(ApiResponse::ok(&PowerView { power, via: client.via }))
+}
+
+/// Power a host off through its BMC, and fail its HA VMs over once the BMC reports it off.
+///
+/// If the BMC does not confirm that, the request fails and no VM moves because of it. The host stays
+/// off. The request may take three minutes.
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/fence", operation_id = "fence",
+    request_body(content = FenceHost, example = json!({"force": false})),
+    responses((status = 200, description = "The host", body = HostView)))]
+pub(crate) async fn fence(ctx: RequestContext, Json(request): Json<FenceHost>) -> ApiResult {
+    let state = ctx.read_latest().await?.state;
+    if ctx.previous_outcome(&state)?.is_some() {
+        return respond_with_target::<HostSpec>(&ctx, &state);
+    }
+    let host = ctx.find::<HostSpec>(&state)?;
+    let (host, client) = (host.meta.id, BmcClient::open(&ctx, &state, host).await?);
+    drop(state);
+    // The idempotency key belongs to the last command, so that a retry finishes the work.
+    let off = HostCommand::RequestPower { host, action: PowerAction::Off, force: request.force };
+    ctx.change_with_key(off.into(), None).await?;
+    client.call(&ctx, Some(PowerAction::Off)).await?;
+    // If the host is still heard after this, the confirmation is refused.
+    let is_up = |state: &State| state.host(host).is_some_and(|it| state.is_known_up(it));
+    let deadline = Instant::now() + FENCE_SETTLE_TIMEOUT;
+    while is_up(&ctx.api.cluster.state()) && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    if client.call(&ctx, None).await? != HostPower::Off {
+        let detail = format!("cannot fence {}: it was powered on again", client.owner);
+        return Err(ApiError::new(ProblemCode::BadGateway, detail));
+    }
+    let down = HostCommand::ConfirmDown { host, vms: FailoverScope::Protected };
+    let change = ctx.change(down).await?;
+    respond_with_target::<HostSpec>(&ctx, &change.state)
 }
 
 /// A BMC, and the host through which this member reaches it.

@@ -1,0 +1,199 @@
+//! Takeovers on the word of a BMC, from a peer whose lease cannot be revoked.
+//!
+//! "Off" holds for one instant between the question and the answer, and the peer may boot right after
+//! it. Two rules make the takeover safe anyway:
+//!
+//! - A host with a BMC starts no HA VM after a boot until its standby host has answered, has lost its
+//!   lease, or is confirmed down (see `confirm`). That answer tells of any takeover.
+//! - An answer of the BMC is dropped if the peer was heard after the question.
+
+use std::time::Duration;
+
+use novacron_protocol::power::BmcAccess;
+use novacron_protocol::site::register::{TakeoverCause, VoterId};
+use novacron_protocol::wire::site::{DesiredSite, SitePeer};
+use novacron_protocol::{HostId, VmId};
+
+use super::SiteMember;
+
+impl SiteMember {
+    /// Lists the peers from which this host would take VMs over if they were off, with their BMCs.
+    pub(crate) fn bmcs_to_ask(&self, now: Duration) -> Vec<(HostId, BmcAccess)> {
+        let Some(site) = self.assigned.site.as_deref() else { return Vec::new() };
+        let bmcs = site.peers.iter().filter_map(|peer| Some((peer, peer.bmc.as_deref()?)));
+        let wanted = bmcs.filter(|(peer, _)| self.depends_on_bmc(now, site, peer));
+        wanted.map(|(peer, bmc)| (peer.id, bmc.clone())).collect()
+    }
+
+    /// Handles the answer "off" of the BMC of `peer`, to a question at time `asked_at`. Returns the
+    /// VMs that this host will start.
+    pub(crate) fn handle_peer_off(
+        &mut self,
+        now: Duration,
+        peer: HostId,
+        asked_at: Duration,
+    ) -> Vec<VmId> {
+        let is_current = self.heard_at.get(&peer).is_none_or(|at| *at < asked_at)
+            && self.bmcs_to_ask(now).iter().any(|(id, _)| *id == peer);
+        if !is_current {
+            return Vec::new();
+        }
+        self.take_over(now, peer, TakeoverCause::Bmc).unwrap_or_default()
+    }
+
+    fn depends_on_bmc(&self, now: Duration, site: &DesiredSite, peer: &SitePeer) -> bool {
+        let records = self.consensus.record(self.options.host).zip(self.consensus.record(peer.id));
+        let Some((own, record)) = records else { return false };
+        let (lease, grace) = (site.timers.lease, site.timers.startup_grace);
+        // After a power cut, a BMC answers long before its host is switched on.
+        let silent_from = match self.heard_at.get(&peer.id) {
+            Some(at) => *at + Duration::from(lease),
+            None => self.started_at + Duration::from(lease.max(grace)),
+        };
+        now >= silent_from
+            && record.voters.len() == 1
+            && !self.assigned.disarmed
+            // A host that has just booted does not know what the peer has taken from it.
+            && self.may_start(now)
+            // Otherwise this host might later take a lease without a vote, which the peer could revoke.
+            && own.voters.iter().all(|voter| voter.id != VoterId::Host(peer.id))
+            && !self.claims(now, record, TakeoverCause::Bmc).is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use novacron_protocol::power::{BmcPassword, BmcProtocol, BmcSettings};
+    use novacron_protocol::site::FailoverTimers;
+    use novacron_protocol::site::register::{
+        LeaseRecord, LeaseStatus, Ownership, RecordVersion, Register, Voter,
+    };
+    use novacron_protocol::wire::desired::DesiredSet;
+    use novacron_protocol::wire::site::{EventNumber, Renewal, SiteMessage};
+    use novacron_protocol::{Generation, Millis, Timestamp};
+
+    use super::*;
+    use crate::site::{LocalVms, SiteOptions, SiteState};
+    use crate::vm::testing::{desired_vm, vm_id};
+
+    fn host(number: u128) -> HostId {
+        HostId::from_uuid(vm_id(number).as_uuid())
+    }
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn site(has_bmc: bool) -> DesiredSite {
+        let settings = BmcSettings {
+            protocol: BmcProtocol::Ipmi,
+            address: "192.0.2.22:623".parse().unwrap(),
+            user: "admin".to_owned(),
+            system: None,
+            insecure: false,
+            cipher_suite: None,
+        };
+        let peer = SitePeer {
+            id: host(2),
+            name: "h2".parse().unwrap(),
+            address: None,
+            is_voter: true,
+            is_down: false,
+            fence: Generation(0),
+            rejoined_at: None,
+            bmc: Some(Box::new(BmcAccess { settings, password: BmcPassword::default() })),
+        };
+        DesiredSite {
+            name: "shop".to_owned(),
+            timers: FailoverTimers::default(),
+            time_zone: "UTC".to_owned(),
+            link_caps: None,
+            witness: 0,
+            is_voter: true,
+            has_bmc,
+            peers: vec![peer],
+            others: [].into(),
+        }
+    }
+
+    /// Returns host 1, which has just booted. It is the standby host of VM 2 on host 2, whose lease
+    /// has `voters`. With `own_vm`, host 2 is the standby host of its VM 1.
+    fn booted(voters: &[u128], own_vm: bool, has_bmc: bool) -> SiteMember {
+        let on = |owner, standby| Ownership {
+            epoch: 0,
+            host: host(owner),
+            standby: host(standby),
+            has_disks: true,
+            takeover: None,
+        };
+        let voter = |it: &u128| Voter { id: VoterId::Host(host(*it)), installation: 1 };
+        let record = LeaseRecord {
+            host: host(2),
+            version: RecordVersion::default(),
+            voters: voters.iter().map(voter).collect(),
+            duration: Millis(5_000),
+            status: LeaseStatus::Active,
+            vms: [(vm_id(2), on(2, 1))].into(),
+        };
+        let registers = [(host(2), Register::new(record))].into();
+        let stored = Arc::new(SiteState { registers, ..SiteState::default() });
+        let mut member = SiteMember::new(at(0), SiteOptions::new(host(1), 1, Timestamp(0)), stored);
+        member.handle_assigned(Arc::new(DesiredSet {
+            site: Some(Box::new(site(has_bmc))),
+            standby: vec![desired_vm(2)],
+            ..DesiredSet::default()
+        }));
+        member.handle_vms(LocalVms {
+            owned: own_vm.then(|| (vm_id(1), (on(1, 2), true))).into_iter().collect(),
+            standby: [(vm_id(2), (on(2, 1), true))].into(),
+            ..LocalVms::default()
+        });
+        member.step(at(0));
+        member
+    }
+
+    fn hear_peer(member: &mut SiteMember, now: Duration) {
+        let version = RecordVersion::default();
+        let probe = Renewal { run: 1, sent: Millis::ZERO, version, is_probe: true };
+        assert!(member.handle_message(now, VoterId::Host(host(2)), SiteMessage::Renew(probe)));
+    }
+
+    #[test]
+    fn silent_peer_that_is_off_is_taken_over_once() {
+        let mut member = booted(&[2], false, true);
+        assert!(member.bmcs_to_ask(at(119)).is_empty(), "the peer may still be switched on");
+        hear_peer(&mut member, at(200));
+        assert!(member.bmcs_to_ask(at(204)).is_empty());
+        assert_eq!(member.bmcs_to_ask(at(205)).len(), 1);
+        assert_eq!(member.handle_peer_off(at(206), host(2), at(205)), [vm_id(2)]);
+        assert!(member.bmcs_to_ask(at(207)).is_empty());
+    }
+
+    #[test]
+    fn off_is_dropped_if_the_peer_was_heard_after_the_question() {
+        let mut member = booted(&[2], false, true);
+        hear_peer(&mut member, at(201));
+        assert_eq!(member.bmcs_to_ask(at(210)).len(), 1);
+        assert!(member.handle_peer_off(at(210), host(2), at(200)).is_empty());
+    }
+
+    #[test]
+    fn lease_that_can_be_revoked_is_left_to_its_voters() {
+        assert!(
+            booted(&[1, 2, 3], false, true).handle_peer_off(at(201), host(2), at(200)).is_empty()
+        );
+    }
+
+    #[test]
+    fn booted_host_with_a_bmc_waits_for_its_standby_host_despite_the_uplink() {
+        for has_bmc in [false, true] {
+            let mut member = booted(&[2], true, has_bmc);
+            member.handle_acknowledged(at(200), EventNumber::default());
+            member.step(at(200));
+            assert_eq!(member.may_start(at(200)), !has_bmc);
+            assert_eq!(member.bmcs_to_ask(at(200)).is_empty(), has_bmc);
+        }
+    }
+}
