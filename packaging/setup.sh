@@ -34,7 +34,7 @@ LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-cli
      libguestfs0"
 TEST="curl e2fsprogs fdisk mtools ntfs-3g python3-venv xfsprogs
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign
-      ipmitool openipmi"
+      ipmitool nut-client nut-server openipmi"
 STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"
 HOSTS="$STORAGE_SERVERS minisign mmdebstrap mtools nbdkit openssh-client python3-pytest syslinux"
 INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra fence-agents lvm2 openssl pebble rsyslog"

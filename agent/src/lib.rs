@@ -13,7 +13,7 @@
 //! | `replication` | disk replicas on other hosts |
 //! | [`telemetry`] | collecting, spooling and sending metrics |
 //! | [`fencing`] | the lease file, the fencer and the watchdog |
-//! | [`power`] | the BMCs of other hosts |
+//! | [`power`] | the BMCs of other hosts, and the site's UPS |
 //! | [`journal`] | durable desired state |
 //! | [`storage`] | pools, VM files, volumes and the image cache |
 //! | [`network`] | the network service and its client |

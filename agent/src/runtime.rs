@@ -24,6 +24,7 @@ mod shutdown;
 mod snapshots;
 mod standby;
 mod traces;
+mod ups_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -197,10 +198,20 @@ pub async fn run_with(
         jobs_rx,
         statuses_rx: replicator.statuses(),
     };
+    let outage = Box::pin(ups_watch::outage(inputs_tx.clone()));
     let stop = async move {
-        stop.await;
-        // The instances of a cloud host do not depend on this machine.
-        Box::pin(shutdown.run(needs_images)).await;
+        let ups = tokio::select! {
+            () = stop => None,
+            ups = outage => Some(ups),
+        };
+        let Some(ups) = ups else {
+            // The instances of a cloud host do not depend on this machine.
+            Box::pin(shutdown.run(needs_images)).await;
+            return Ok(());
+        };
+        Box::pin(shutdown.finish(false)).await;
+        let context = "cannot power the machine off".to_owned();
+        Box::pin(ups_watch::halt(&ups)).await.map_err(|source| RunError::Io { context, source })
     };
     let replication =
         ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.statuses());
@@ -302,7 +313,7 @@ pub async fn run_with(
     let alive = || alive(inputs_tx.clone());
     let ended = tokio::select! {
         ended = agent.run_loop(&uplink, inputs_rx, links_rx, messages_rx) => ended,
-        () = stop => Ok(()),
+        ended = stop => ended,
         () = admin_socket::serve(admin_socket, inputs_tx.clone()) => Ok(()),
         () = systemd::feed_watchdog(alive) => Ok(()),
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),

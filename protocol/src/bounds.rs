@@ -16,7 +16,7 @@ use crate::metrics::query::{self, LabelMatcher, SeriesQuery};
 use crate::network::hostname::GuestHostname;
 use crate::network::security::{SecurityGroupSpec, SecurityRule};
 use crate::network::{AddressReservation, NetworkLink, NetworkSpec, PortForward, Subnet};
-use crate::power::{BMC_CREDENTIAL_LEN_MAX, BmcSettings};
+use crate::power::{BMC_CREDENTIAL_LEN_MAX, BmcSettings, UpsSettings};
 use crate::schedule::{ScheduleAction, ScheduleSettings};
 use crate::scheduling::cost::PowerModel;
 use crate::scheduling::dedicated::DedicatedResources;
@@ -159,12 +159,13 @@ crate::bounds! {
         time_zone: syntax::ANY.format("time-zone"),
         maintenance_windows: between(0, 8),
         link_caps: line(1, limits::TEXT_LEN_MAX),
-    } nested [failover];
+    } nested [failover, ups];
     FailoverTimers {
         lease as "lease_ms": between(limits::LEASE_MIN, limits::LEASE_MAX),
         startup_grace as "startup_grace_ms": between(0, limits::STARTUP_GRACE_MAX),
     };
     BmcSettings { user: line(1, BMC_CREDENTIAL_LEN_MAX), cipher_suite: between(1, 17) };
+    UpsSettings { delay as "delay_ms": between(0, DAY) };
     WhatIfAddition { count: between(1, limits::WHAT_IF_VMS_MAX) };
 
     NetworkSpec {

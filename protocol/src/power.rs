@@ -1,11 +1,11 @@
-//! The power of hosts: their baseboard management controllers (BMCs).
+//! The power of hosts: their baseboard management controllers (BMCs), and the UPS of a site.
 
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Bounded as _, DialAddress, LocalName, SpecError};
+use crate::{Bounded as _, DialAddress, LocalName, Millis, SpecError};
 
 /// Maximum length of a BMC's user name or password.
 pub const BMC_CREDENTIAL_LEN_MAX: usize = 128;
@@ -111,6 +111,27 @@ pub enum PowerAction {
     Off,
     /// Switches the power off, and then on.
     Cycle,
+}
+
+/// The uninterruptible power supply of a site, as a server of Network UPS Tools (NUT) knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpsSettings {
+    /// The UPS's name in the server's `ups.conf`.
+    pub name: LocalName,
+    /// Where each host of the site reaches `upsd`: an IP address or DNS name, with a port.
+    #[schema(value_type = String, format = "dial-address", example = "192.0.2.5:3493")]
+    pub address: DialAddress,
+    /// Time on battery after which the hosts shut down. With a low battery, they do so at once.
+    #[serde(rename = "delay_ms")]
+    pub delay: Millis,
+}
+
+impl std::fmt::Display for UpsSettings {
+    /// Formats the UPS as NUT's programs name it, such as `ups@192.0.2.5:3493`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}", self.name, self.address)
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub mod status;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
+use crate::power::UpsSettings;
 use crate::scheduling::rebalance::DailyWindow;
 use crate::{Bounded as _, Labels, Millis, Timestamp};
 
@@ -29,6 +30,9 @@ pub struct SiteSpec {
     /// replace `link_caps` in the configuration of the site's agents.
     pub link_caps: Option<String>,
     pub failover: FailoverTimers,
+    /// The UPS that powers the site's hosts. They shut down before its battery is empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ups: Option<UpsSettings>,
 }
 
 /// How long a site waits before it fails over.
@@ -51,6 +55,7 @@ impl Default for SiteSpec {
             maintenance_windows: Vec::new(),
             link_caps: None,
             failover: FailoverTimers::default(),
+            ups: None,
         }
     }
 }

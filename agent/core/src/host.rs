@@ -25,6 +25,7 @@ use crate::desired::{
     override_applies, validate_set,
 };
 use crate::site::{SiteMember, SiteOptions};
+use crate::ups::UpsMonitor;
 use crate::vm::transition::VmPhase;
 use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmTask};
 
@@ -35,6 +36,7 @@ mod scheduled;
 mod shutdown;
 mod start_order;
 mod takeover;
+mod ups;
 
 use poll::HypervisorPoller;
 use shutdown::HostShutdown;
@@ -80,6 +82,7 @@ pub struct HostReconciler {
     poller: HypervisorPoller,
     start_sequence: StartSequence,
     shutdown: Option<HostShutdown>,
+    ups: UpsMonitor,
     site: SiteMember,
     site_report: SiteReport,
     /// The value of `version` when the site was last told about the VMs.
@@ -144,6 +147,7 @@ impl HostReconciler {
             poller: HypervisorPoller::new(now),
             start_sequence: StartSequence::new(&journal.desired),
             shutdown: None,
+            ups: UpsMonitor::default(),
             site: SiteMember::new(now, options, journal.site),
             site_report: SiteReport::default(),
             site_version: None,

@@ -32,6 +32,7 @@ pub mod sample_clock;
 pub mod schedule;
 pub mod site;
 pub mod telemetry;
+pub mod ups;
 pub mod vm;
 
 pub use desired::{Acceptance, DesiredRejection, JournalState, JournalUpdate, VmProgress};

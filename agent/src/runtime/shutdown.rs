@@ -46,6 +46,15 @@ impl ShutdownDriver {
         let stays_up =
             !has_guests || !blocking::run_long(systemd::is_machine_stopping).await.unwrap_or(false);
         if !stays_up {
+            let begin = |core: &mut HostReconciler| core.begin_shutdown(clock::since_boot());
+            with_reconciler(&self.inputs_tx, begin).await;
+        }
+        self.finish(stays_up).await;
+    }
+
+    /// Like [`Self::run`]. Unless the host `stays_up`, the reconciler has begun its shutdown already.
+    pub(super) async fn finish(self, stays_up: bool) {
+        if !stays_up {
             self.take_guests_down().await;
         }
         with_reconciler(&self.inputs_tx, move |core| core.begin_stop(stays_up)).await;
@@ -62,8 +71,6 @@ impl ShutdownDriver {
 
     async fn take_guests_down(&self) {
         tracing::info!("the host is shutting down; stopping guests");
-        let begin = |core: &mut HostReconciler| core.begin_shutdown(clock::since_boot());
-        with_reconciler(&self.inputs_tx, begin).await;
         tokio::spawn(evacuate(Arc::clone(&self.links), self.inputs_tx.clone()));
         if timeout(GUESTS_TIMEOUT, self.stop_guests()).await != Ok(true) {
             tracing::error!("cannot stop all guests before the host shuts down");

@@ -1,7 +1,7 @@
 //! `novacron host`: manages hypervisor hosts.
 
 mod drain;
-mod power;
+pub(super) mod power;
 mod replace;
 
 use clap::Subcommand;

@@ -3,16 +3,21 @@
 use novacron_api::resource::ResourceManifest;
 use novacron_api::site::SiteView;
 use novacron_client::{ApiRequest, JsonResponse};
+use novacron_protocol::power::UpsSettings;
 use novacron_protocol::scheduling::rebalance::DailyWindow;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::site::status::{HostLossTolerance, SiteHealth};
 use novacron_protocol::{Labels, Millis, Name};
 
+use crate::commands::host::power::parse_address;
 use crate::commands::resource::{self, parse_label};
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::resolve;
+
+const NUT_PORT: u16 = 3493;
+const UPS_DELAY: Millis = Millis(120_000);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SiteCommand {
@@ -38,6 +43,9 @@ pub(crate) enum SiteCommand {
         /// Remove the bandwidth caps
         #[arg(long, conflicts_with = "link_caps")]
         no_link_caps: bool,
+        /// Stop watching the UPS
+        #[arg(long, conflicts_with_all = ["ups", "ups_delay"])]
+        no_ups: bool,
     },
     /// List sites, those with a problem first
     List,
@@ -76,6 +84,12 @@ pub(crate) struct SiteSettings {
     /// Give the other hosts this long to boot after a power cut [default: 2m]
     #[arg(long, value_name = "DURATION")]
     startup_grace: Option<Millis>,
+    /// Shut the hosts down before this UPS of a NUT server is empty, as in ups@192.168.12.5
+    #[arg(long, value_name = "NAME@ADDRESS")]
+    ups: Option<String>,
+    /// Shut down after this long on battery, or earlier if the battery is low [default: 2m]
+    #[arg(long, value_name = "DURATION")]
+    ups_delay: Option<Millis>,
 }
 
 impl SiteSettings {
@@ -93,8 +107,25 @@ impl SiteSettings {
         spec.link_caps = self.link_caps.or(spec.link_caps.take());
         spec.failover.lease = self.lease.unwrap_or(spec.failover.lease);
         spec.failover.startup_grace = self.startup_grace.unwrap_or(spec.failover.startup_grace);
+        let delay = self.ups_delay.or(spec.ups.as_ref().map(|ups| ups.delay)).unwrap_or(UPS_DELAY);
+        match (&self.ups, spec.ups.as_mut()) {
+            (Some(text), _) => spec.ups = Some(parse_ups(text, delay)?),
+            (None, Some(ups)) => ups.delay = delay,
+            (None, None) if self.ups_delay.is_some() => {
+                return Err(CliError::new("cannot set --ups-delay: the site has no UPS"));
+            }
+            (None, None) => {}
+        }
         Ok(())
     }
+}
+
+fn parse_ups(text: &str, delay: Millis) -> CliResult<UpsSettings> {
+    let invalid =
+        || CliError::new("invalid --ups: expected NAME@ADDRESS, such as ups@192.168.12.5");
+    let (name, address) = text.split_once('@').ok_or_else(invalid)?;
+    let name = name.parse().map_err(|_| invalid())?;
+    Ok(UpsSettings { name, address: parse_address(address, NUT_PORT)?, delay })
 }
 
 pub(crate) fn run(invocation: &Invocation, command: SiteCommand) -> CliResult {
@@ -109,10 +140,11 @@ pub(crate) fn run(invocation: &Invocation, command: SiteCommand) -> CliResult {
             settings.apply(&mut manifest)?;
             report(client.post("/sites", &manifest)?, "created")
         }
-        SiteCommand::Edit { site, settings, no_windows, no_link_caps } => {
+        SiteCommand::Edit { site, settings, no_windows, no_link_caps, no_ups } => {
             let SiteView { meta, mut spec, .. } = resolve::find::<SiteView>(client, &site)?.view;
             spec.maintenance_windows.retain(|_| !no_windows);
             spec.link_caps.take_if(|_| no_link_caps);
+            spec.ups.take_if(|_| no_ups);
             let mut manifest = ResourceManifest { name: meta.name, labels: meta.labels, spec };
             settings.apply(&mut manifest)?;
             let request = ApiRequest::replace(&format!("/sites/{}", meta.id), &manifest, meta.etag);
@@ -181,6 +213,9 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
         .push("link caps", Cell::or_dash(spec.link_caps.as_ref()))
         .push("lease", Cell::new(spec.failover.lease))
         .push("startup grace", Cell::new(spec.failover.startup_grace));
+    if let Some(ups) = &spec.ups {
+        fields.push("UPS", Cell::new(format!("{ups}; shutdown after {} on battery", ups.delay)));
+    }
     let mut table =
         Table::new(&["HOST", "STATE", ">VMS", ">HA VMS", "VOTERS ON ITS LEASE", "PROBLEM"]);
     for host in &status.hosts {

@@ -59,6 +59,7 @@ fn documented_command_lines_parse() {
         "host bmc h1 --remove",
         "host power cycle h1 --force",
         "host fence h1",
+        "site edit shop-12 --ups ups@192.168.12.5 --ups-delay 5m",
         "ha status",
         "ha disarm --reason work",
         "ha arm",

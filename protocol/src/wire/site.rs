@@ -13,7 +13,7 @@ use crate::limits::{
     HOSTS_MAX, LEASE_RECORD_VMS_MAX, SITE_EVENTS_PER_REPORT_MAX, SITE_VOTERS_MAX, TEXT_LEN_MAX,
     VMS_PER_HOST_MAX,
 };
-use crate::power::BmcAccess;
+use crate::power::{BmcAccess, UpsSettings};
 use crate::site::FailoverTimers;
 use crate::site::register::{LeaseRecord, Ownership, Proposal, RecordVersion, Register, VoterId};
 use crate::{Generation, HostId, Millis, Name, Timestamp, VmId};
@@ -91,6 +91,8 @@ pub struct DesiredSite {
     /// See [`SiteSpec::link_caps`](crate::site::SiteSpec::link_caps).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link_caps: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ups: Option<UpsSettings>,
     /// The control plane's [`installation`](crate::site::register::Voter::installation) as a voter.
     pub witness: u64,
     /// Whether this host is one of the site's voters.
@@ -229,6 +231,8 @@ pub enum SiteEventKind {
     LocalRequest,
     /// A VM was still running on this host after another had taken it over by hand.
     RanTwice,
+    /// The state of the site's UPS changed, or the host shuts down because of it.
+    Ups,
 }
 
 impl SiteReport {

@@ -46,6 +46,27 @@ pub fn is_machine_stopping() -> bool {
     is_service() && reports_stopping(&mut systemctl)
 }
 
+/// Asks systemd to `poweroff` or `reboot` the machine. Blocks until it has taken the request.
+///
+/// # Errors
+/// If systemd refuses, or does not manage this process. A daemon that was started by hand or by a
+/// test must not take the machine down.
+pub fn stop_machine(verb: &str) -> std::io::Result<()> {
+    if !is_service() {
+        return Err(std::io::Error::other("this process is not a systemd service"));
+    }
+    let mut systemctl = Command::new("systemctl");
+    // Unlike `systemctl poweroff`, this needs no logind, and no logged-in user can block it.
+    systemctl
+        .args(["--no-block", "--job-mode=replace-irreversibly", "start"])
+        .arg(format!("{verb}.target"))
+        .env("SYSTEMD_IGNORE_CHROOT", "1")
+        .env_remove("NOTIFY_SOCKET");
+    novacron_process::run(&mut systemctl, &[], QUERY_TIMEOUT)
+        .and_then(novacron_process::stdout)
+        .map(drop)
+}
+
 /// Runs `query` until it prints the system's state. Taking silence for "running" would leave the
 /// guests to be killed with their host.
 fn reports_stopping(query: &mut Command) -> bool {

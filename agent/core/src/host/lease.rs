@@ -89,7 +89,8 @@ impl HostReconciler {
 
     /// Lists the silent peers whose VMs can fail over only if their BMC says that they are off.
     pub fn bmcs_to_ask(&self, now: Duration) -> Vec<(HostId, BmcAccess)> {
-        self.site.bmcs_to_ask(now)
+        // The peer has probably shut down for the same outage, a moment before this host.
+        if self.ups.is_on_battery() { Vec::new() } else { self.site.bmcs_to_ask(now) }
     }
 
     /// Handles the answer "off" of the BMC of `peer`. `asked_at` is a time before the question was
@@ -316,6 +317,8 @@ impl HostReconciler {
             local.standby.insert(vm.id, (ownership(vm, plan.partner, host), is_ready));
         }
         local.needs_voters |= !local.standby.is_empty();
+        // As its own only voter, the host keeps its VMs while it is off.
+        local.needs_voters &= !self.is_losing_power();
         local
     }
 }

@@ -25,6 +25,8 @@ pub(super) struct HostShutdown {
     began_at: Duration,
     /// The VMs that wait for the control plane to start their migration, and when it was requested.
     evacuating: BTreeMap<VmId, Option<Duration>>,
+    /// Whether the whole site is losing its power.
+    is_power_loss: bool,
 }
 
 impl HostReconciler {
@@ -41,7 +43,19 @@ impl HostReconciler {
                 evacuating.insert(*id, None);
             }
         }
-        self.shutdown = Some(HostShutdown { began_at: now, evacuating });
+        self.shutdown = Some(HostShutdown { began_at: now, evacuating, is_power_loss: false });
+    }
+
+    /// Like [`Self::begin_shutdown`], for a site whose hosts all go down. No VM migrates or fails over.
+    pub(super) fn begin_power_loss(&mut self, now: Duration) {
+        self.begin_shutdown(now);
+        let evacuating = BTreeMap::new();
+        self.shutdown = Some(HostShutdown { began_at: now, evacuating, is_power_loss: true });
+        self.version += 1;
+    }
+
+    pub(super) fn is_losing_power(&self) -> bool {
+        self.shutdown.as_ref().is_some_and(|shutdown| shutdown.is_power_loss)
     }
 
     /// Returns the next VM whose migration the caller must request, unless enough are under way.
@@ -69,7 +83,7 @@ impl HostReconciler {
 
     /// Stops the VMs whose turn it is. Returns the number of VMs for which the host must still wait.
     pub fn advance_shutdown(&mut self, now: Duration) -> usize {
-        let Some(HostShutdown { began_at, evacuating }) = &mut self.shutdown else { return 0 };
+        let Some(HostShutdown { began_at, evacuating, .. }) = &mut self.shutdown else { return 0 };
         let elapsed = now.saturating_sub(*began_at);
         evacuating.retain(|_, requested_at| {
             elapsed < ORDERLY_TIMEOUT

@@ -110,6 +110,7 @@ mod tests {
             timers: FailoverTimers::default(),
             time_zone: "UTC".to_owned(),
             link_caps: None,
+            ups: None,
             witness: 0,
             is_voter: true,
             has_bmc,

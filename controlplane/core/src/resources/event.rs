@@ -200,6 +200,9 @@ pub enum EventKind {
     /// A host is about to be switched on or off through its BMC.
     #[strum(to_string = "host.power-requested")]
     HostPowerRequested,
+    /// A host found its site's UPS on battery, back on line or unreadable, or shuts down because of it.
+    #[strum(to_string = "host.ups-changed")]
+    HostUpsChanged,
     /// A host was excluded from placement.
     #[strum(to_string = "host.cordoned")]
     HostCordoned,

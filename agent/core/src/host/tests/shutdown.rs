@@ -88,3 +88,11 @@ fn guest_is_shut_down_if_its_migration_is_refused_or_never_starts() {
     host.advance_shutdown(MS * 31_000);
     assert_eq!(tasks(&mut host), [(vm_id(2), "shutdown")]);
 }
+
+#[test]
+fn no_guest_migrates_when_the_site_loses_its_power() {
+    let mut host = host_with(&[On], |vms| vms[0].spec.on_host_shutdown = OnHostShutdown::Migrate);
+    host.begin_power_loss(MS);
+    assert_eq!(host.poll_evacuation(MS), None);
+    expect_tasks(&mut host, "shutdown", &[1]);
+}

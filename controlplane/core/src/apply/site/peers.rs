@@ -126,11 +126,13 @@ impl Transaction<'_> {
         let rejoined =
             others.iter().filter_map(|other| Some((*other, *self.rejoined.get(other)?))).collect();
         let SiteSpec { failover, time_zone, link_caps, .. } = self.site_settings(name);
+        let SiteSpec { failover, time_zone, link_caps, ups, .. } = self.site_settings(name);
         Some(DesiredSite {
             name: name.to_owned(),
             timers: failover,
             time_zone,
             link_caps,
+            ups,
             witness: self.witness().installation,
             is_voter,
             has_bmc: host.spec.bmc.is_some(),

@@ -199,6 +199,7 @@ samples!(event_kinds: EventKind {
     "vm.preempted": EventKind::VmPreempted => EventKind::VmPreempted,
     "vm.disks-kept": EventKind::VmDisksKept => EventKind::VmDisksKept,
     "host.power-requested": EventKind::HostPowerRequested => EventKind::HostPowerRequested,
+    "host.ups-changed": EventKind::HostUpsChanged => EventKind::HostUpsChanged,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
     "alert.fired": EventKind::AlertFired => EventKind::AlertFired,
