@@ -6,6 +6,7 @@ pub mod alert;
 pub mod forecast;
 pub mod group;
 pub mod maintenance;
+pub mod power_saving;
 pub mod rebalance;
 pub mod resync;
 pub mod schedule;

@@ -49,6 +49,9 @@ pub struct BmcSettings {
     /// The IPMI cipher suite. By default, the best one that the BMC lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cipher_suite: Option<u8>,
+    /// Whether automatic consolidation may power the host off while it is empty.
+    #[serde(default)]
+    pub power_off_when_empty: bool,
 }
 
 /// The password of a BMC. `Debug` does not show it.

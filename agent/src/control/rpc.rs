@@ -159,6 +159,7 @@ impl RpcHandler {
                 self.kill(vm).await.map_or_else(CallResponse::Rejected, |()| CallResponse::Done)
             }
             CallRequest::Power { ref bmc, action } => power::handle(bmc, action).await,
+            CallRequest::ShutDownHost => power::shut_down().await,
             CallRequest::HostState => self.host_state().await,
             CallRequest::Snapshots { vm } => {
                 let vms = self.vms.clone();

@@ -96,7 +96,7 @@ fn run(bmc: &BmcAccess, verb: &str, timeout: Duration) -> io::Result<Output> {
 
 /// Returns the command and its input. The password is never among the arguments, which all users see.
 fn command(bmc: &BmcAccess, verb: &str) -> (Command, String) {
-    let BmcSettings { protocol, address, user, system, insecure, cipher_suite } = &bmc.settings;
+    let BmcSettings { protocol, address, user, system, insecure, cipher_suite, .. } = &bmc.settings;
     let (text, port, password) = (address.to_string(), address.port(), &bmc.password.0);
     let host = text.rsplit_once(':').map_or(text.as_str(), |(host, _)| host);
     match protocol {

@@ -11,6 +11,7 @@ mod liveness;
 pub mod locked_keys;
 pub mod membership;
 mod placement;
+pub mod power_saving;
 mod preemption;
 pub mod rebalance;
 mod replica;

@@ -51,6 +51,7 @@ use crate::tasks::alert::AlertService;
 use crate::tasks::forecast::ForecastService;
 use crate::tasks::group::GroupService;
 use crate::tasks::maintenance::MaintenanceContext;
+use crate::tasks::power_saving::PowerSaver;
 use crate::tasks::rebalance::RebalanceService;
 use crate::tasks::resync::HostResyncer;
 use crate::tasks::schedule::ClusterActions;
@@ -274,6 +275,13 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     };
     tokio::spawn(tasks.clone().run(rebalancer));
+    let power_saver = PowerSaver {
+        cluster: cluster.clone(),
+        peers: peers.clone(),
+        keyring: keyring.clone(),
+        clock,
+    };
+    tokio::spawn(tasks.clone().run(power_saver));
     tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
     let resyncer = HostResyncer {
         cluster: cluster.clone(),

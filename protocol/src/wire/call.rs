@@ -195,6 +195,8 @@ pub enum CallRequest {
     CopyProgress(crate::ObjectId),
     /// Asks an agent to apply `action`, if any, through the BMC of another host, and to read the power.
     Power { bmc: Box<BmcAccess>, action: Option<PowerAction> },
+    /// Asks an agent to shut its own machine down. The response is `Done` once that has begun.
+    ShutDownHost,
 }
 
 /// Whether a migration destination is ready to receive a VM.

@@ -583,6 +583,7 @@ samples!(request: CallRequest {
         CallRequest::RecordBackup(Box::new(values::backup_report())),
     "backup-progress": CallRequest::BackupProgress { manifest: _ } =>
         CallRequest::BackupProgress { manifest: values::backup_report().request.manifest },
+    "shut-down-host": CallRequest::ShutDownHost => CallRequest::ShutDownHost,
     "power": CallRequest::Power { .. } => CallRequest::Power {
         bmc: Box::new(BmcAccess {
             settings: serde_json::from_str(r#"{"protocol": "ipmi", "address": "192.0.2.21:623", "user": "admin"}"#).unwrap(),

@@ -1,4 +1,4 @@
-//! The agent's client for BMCs, against `ipmi_sim` and sushy-tools.
+//! The agent's client for BMCs, against `ipmi_sim` and sushy-tools, and its use to save power.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -9,6 +9,9 @@ use novacron_protocol::power::{
     BmcAccess, BmcPassword, BmcProtocol, BmcSettings, HostPower, PowerAction,
 };
 use novacron_tests::lab::bmc::{IpmiSimulator, PASSWORD, USER};
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::testing::{self, CpuLoad};
+use novacron_tests::lab::{Plan, network};
 use novacron_tests::wait;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -22,6 +25,7 @@ fn access(protocol: BmcProtocol, address: SocketAddr) -> BmcAccess {
         insecure: false,
         // ipmi_sim does not list its suites, for which ipmitool would wait 3 s.
         cipher_suite: (protocol == BmcProtocol::Ipmi).then_some(3),
+        power_off_when_empty: false,
     };
     BmcAccess { settings, password: BmcPassword(PASSWORD.to_owned()) }
 }
@@ -61,6 +65,40 @@ fn ipmi_switches_the_power_and_takes_no_failure_for_off() -> Result<()> {
     expect_unknown(&bmc)?;
     ensure!(apply(&bmc, Some(PowerAction::Off)).is_err());
     Ok(())
+}
+
+#[test]
+fn leader_switches_a_needed_host_on_and_keeps_one_that_cannot_shut_down() -> Result<()> {
+    let plan = Plan { name: "saving".to_owned(), members: 1, hosts: 4, driver: Driver::Simulated };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let (cli, ip, dir) = (lab.cli(), network::member_address(1), lab.dir().join("bmc"));
+        let await_output = |line: &str, text: &str, times: usize| {
+            wait::for_true(text, LIMIT, || Ok(cli.run_line(line)?.matches(text).count() >= times))
+        };
+        lab.hosts[3].agent.kill()?;
+        let simulator = IpmiSimulator::start(lab.network.net.entry(), (ip, 623).into(), &dir)?;
+        simulator.set_power("0")?;
+        await_output("host show h4", "disconnected", 1)?;
+        std::fs::write(dir.join("password"), PASSWORD)?;
+        let line = format!(
+            "host bmc h4 --ipmi {ip} --user {USER} --cipher-suite 3 --power-off-when-empty"
+        );
+        let mut command = cli.command(&Vec::from_iter(line.split(' ')));
+        ensure!(command.stdin(std::fs::File::open(dir.join("password"))?).status()?.success());
+
+        // The rebalancer does not consolidate, so no host may stay off.
+        cli.run(&["host", "cordon", "h4", "--reason", "powered off to save energy"])?;
+        wait::for_true("the power to be switched on", LIMIT, || Ok(simulator.switches() == "1"))?;
+        lab.hosts[3].agent.start()?;
+        await_output("event list", "host h4 uncordoned", 1)?;
+
+        // An agent that is not a systemd service refuses to take the machine down.
+        cli.run_line("rebalance edit --mode automatic --goal consolidate --cooldown 1s")?;
+        await_output("event list", "host h4 uncordoned", 2)?;
+        ensure!(lab.hosts[3].agent.count_in_log("asks this host to power off")? > 0);
+        ensure!(simulator.switches() == "1");
+        Ok(())
+    })
 }
 
 mod integrations {

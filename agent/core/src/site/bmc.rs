@@ -94,6 +94,7 @@ mod tests {
             system: None,
             insecure: false,
             cipher_suite: None,
+            power_off_when_empty: false,
         };
         let peer = SitePeer {
             id: host(2),

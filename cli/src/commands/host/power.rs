@@ -37,6 +37,9 @@ pub(crate) struct BmcArgs {
     /// Use this IPMI cipher suite, usually 3 or 17 [default: the best that the BMC lists]
     #[arg(long, value_name = "NUMBER", conflicts_with = "redfish")]
     cipher_suite: Option<u8>,
+    /// Let automatic consolidation power the host off while it is empty
+    #[arg(long)]
+    power_off_when_empty: bool,
     /// Forget the BMC and its password
     #[arg(long, conflicts_with_all = ["ipmi", "redfish", "user"])]
     remove: bool,
@@ -83,9 +86,17 @@ pub(super) fn set_bmc(invocation: &Invocation, args: BmcArgs) -> CliResult {
             return invocation.output.print(&host.value, format!("{name} has no BMC\n"));
         }
     };
-    let BmcArgs { user, system, insecure, cipher_suite, .. } = args;
+    let BmcArgs { user, system, insecure, cipher_suite, power_off_when_empty, .. } = args;
     let user = user.unwrap_or_default();
-    let settings = BmcSettings { protocol, address, user, system, insecure, cipher_suite };
+    let settings = BmcSettings {
+        protocol,
+        address,
+        user,
+        system,
+        insecure,
+        cipher_suite,
+        power_off_when_empty,
+    };
     let body = SetBmc { settings, password: BmcPassword(prompt::secret("Password of the BMC")?) };
     let request = ApiRequest::put_json(&path, &body).extend_timeout(POWER_CALL_TIMEOUT);
     let host: JsonResponse<HostView> = client.execute(&request)?.json()?;

@@ -128,6 +128,7 @@ impl State {
                 Some("it has no lease, so its HA VMs are off".to_owned())
             }
             Connectivity::Connected => silent.map(|peer| format!("it cannot reach {peer}")),
+            Connectivity::Disconnected if host.is_saving_power() => None,
             Connectivity::Disconnected if self.answering_peer(host.meta.id).is_some() => {
                 Some("it is up, but does not reach the control plane".to_owned())
             }

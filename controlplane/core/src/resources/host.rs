@@ -30,6 +30,8 @@ use crate::store::{Object, Spec};
 
 /// The cordon of a host that reboots. Other cordons stay after the reboot.
 pub(crate) const REBOOT_CORDON: &str = "rolling reboot";
+/// The cordon of an empty host that the leader has powered off, and will power on again.
+pub const POWER_SAVING_CORDON: &str = "powered off to save energy";
 
 /// A hypervisor host. Its labels are those that its agent reports, and the site of its spec.
 pub type Host = Object<HostSpec>;

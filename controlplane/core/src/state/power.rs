@@ -2,7 +2,7 @@
 
 use super::State;
 use crate::rejection::Rejection;
-use crate::resources::host::{Host, HostBmc};
+use crate::resources::host::{Host, HostBmc, POWER_SAVING_CORDON};
 
 impl State {
     /// The connected hosts that can reach the BMC of `host` on their LAN.
@@ -18,6 +18,11 @@ impl State {
 }
 
 impl Host {
+    /// Whether the leader has powered the host off, or is about to, because it is not needed.
+    pub fn is_saving_power(&self) -> bool {
+        self.spec.cordon.as_deref() == Some(POWER_SAVING_CORDON)
+    }
+
     /// Returns the host's BMC.
     ///
     /// # Errors

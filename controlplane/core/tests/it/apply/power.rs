@@ -1,9 +1,12 @@
 //! The BMCs of hosts: who may use them, and for what.
 
-use novacron_controlplane_core::command::{HostCommand, KeyCommand, ResealedValue, SiteCommand};
+use novacron_controlplane_core::command::{
+    HostCommand, KeyCommand, RebalanceCommand, ResealedValue, SiteCommand,
+};
+use novacron_controlplane_core::controllers::power_saving::{PowerSavingController, PowerStep};
 use novacron_controlplane_core::outcome::RejectionCode;
 use novacron_controlplane_core::resources::ResourceId;
-use novacron_controlplane_core::resources::host::HostBmc;
+use novacron_controlplane_core::resources::host::{HostBmc, POWER_SAVING_CORDON};
 use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::secret::Sealed;
@@ -19,7 +22,8 @@ fn add_key(lab: &mut Fixture, id: u32) {
 }
 
 fn set_bmc(lab: &mut Fixture, password: &[u8]) {
-    let settings = r#"{"protocol": "ipmi", "address": "192.0.2.21:623", "user": "admin"}"#;
+    let settings = r#"{"protocol": "ipmi", "address": "192.0.2.21:623", "user": "admin",
+        "power_off_when_empty": true}"#;
     let settings = serde_json::from_str(settings).unwrap();
     let bmc = HostBmc { settings, password: Sealed { key: 1, bytes: password.to_vec() } };
     lab.apply(HostCommand::SetBmc { host: host(1), bmc: Some(Box::new(bmc)) }).unwrap();
@@ -94,4 +98,41 @@ fn voters_get_the_bmcs_of_their_site_and_hear_of_a_new_password() {
     let before = lab.state.desired_set(host(2)).unwrap().generation;
     set_bmc(&mut lab, b"another");
     assert!(lab.state.desired_set(host(2)).unwrap().generation > before);
+}
+
+#[test]
+fn empty_host_is_off_only_while_its_site_has_a_spare_one() {
+    let (mut lab, mut controller) = (Fixture::new(), PowerSavingController::default());
+    for n in 1..=4 {
+        lab.add_host(n, 8, 8);
+    }
+    lab.run_vm(2, "vm2", 2);
+    lab.run_vm(3, "vm3", 3);
+    add_key(&mut lab, 1);
+    set_bmc(&mut lab, b"stored");
+    let mut steps_after = |lab: &mut Fixture, seconds: u64| {
+        lab.now += seconds;
+        controller.reconcile(&lab.state, lab.clock())
+    };
+    let set_connectivity = |lab: &mut Fixture, connectivity| {
+        lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(1), connectivity)] }).unwrap();
+    };
+    assert!(steps_after(&mut lab, 0).is_empty() && steps_after(&mut lab, 3_600).is_empty());
+    let settings = serde_json::from_str(r#"{"mode": "automatic", "goal": "consolidate"}"#).unwrap();
+    lab.apply(RebalanceCommand::Configure(settings)).unwrap();
+    assert!(steps_after(&mut lab, 0).is_empty(), "the cooldown comes first");
+    assert_eq!(steps_after(&mut lab, 3_600), [(host(1), PowerStep::PowerOff)]);
+
+    let reason = POWER_SAVING_CORDON.to_owned();
+    lab.apply(HostCommand::Cordon { host: host(1), reason }).unwrap();
+    assert!(steps_after(&mut lab, 5).is_empty());
+    set_connectivity(&mut lab, Connectivity::Disconnected);
+    assert!(steps_after(&mut lab, 3_600).is_empty());
+
+    lab.run_vm(4, "vm4", 4);
+    assert_eq!(steps_after(&mut lab, 5), [(host(1), PowerStep::PowerOn)]);
+    assert!(steps_after(&mut lab, 5).is_empty(), "it needs time to boot");
+    assert_eq!(steps_after(&mut lab, 300), [(host(1), PowerStep::PowerOn)]);
+    set_connectivity(&mut lab, Connectivity::Connected);
+    assert_eq!(steps_after(&mut lab, 5), [(host(1), PowerStep::Resume)]);
 }
