@@ -31,6 +31,7 @@ resource_views! {
     novacron_api::member::MemberView => "member",
     novacron_api::operation::OperationView => "operation",
     novacron_api::site::SiteView => "site",
+    novacron_api::site_credential::SiteCredentialView => "site-credential",
     novacron_api::token::TokenView => "token",
     novacron_api::user::UserView => "user",
     novacron_api::identity::secret::SecretView => "secret",

@@ -2,6 +2,7 @@
 
 use novacron_protocol::Timestamp;
 use novacron_protocol::identity::secret::Secret;
+use novacron_protocol::site::credential::SiteSecret;
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 use uuid::Uuid;
@@ -14,6 +15,11 @@ pub(crate) fn uuid(at: Timestamp) -> Uuid {
 /// Generates a 256-bit secret from the operating system's random source.
 pub(crate) fn secret() -> Secret {
     Secret(bytes())
+}
+
+/// Generates the secret of a site credential from the operating system's random source.
+pub(crate) fn site_secret() -> SiteSecret {
+    SiteSecret(u128::from_be_bytes(bytes()))
 }
 
 /// Returns random bytes. Panics if the kernel's random source fails, because there is no safe

@@ -343,8 +343,10 @@ pub const EXPORTS_PER_HOST_MAX: usize = 2;
 pub const DESIRED_SITE_BYTES_MAX: u64 = 512 << 10;
 /// Maximum number of sites.
 pub const SITES_MAX: usize = 5_000;
-/// Maximum number of managed networks, and of storage pools, in all sites together.
+/// Maximum number of managed networks, of storage pools, and of credentials, in all sites together.
 pub const SITE_OBJECTS_MAX: usize = 20_000;
+/// Maximum number of credentials of one site.
+pub const CREDENTIALS_PER_SITE_MAX: usize = 16;
 /// Maximum number of voters on a host's lease, including the host itself.
 pub const SITE_VOTERS_MAX: usize = 5;
 /// Shortest lease. A quarter of it must hold a round trip to the witness.

@@ -1,5 +1,6 @@
 //! Sites: groups of hosts that share a fast network, and fail over among themselves.
 
+pub mod credential;
 pub mod lease;
 pub mod register;
 pub mod status;

@@ -1,5 +1,7 @@
 //! `novacron site`: manages sites, and shows which failures they would survive.
 
+mod credential;
+
 use novacron_api::resource::ResourceManifest;
 use novacron_api::site::SiteView;
 use novacron_client::{ApiRequest, JsonResponse};
@@ -54,11 +56,14 @@ pub(crate) enum SiteCommand {
         /// Name or ID of the site
         site: String,
     },
-    /// Delete a site that has no hosts, and revoke its join tokens
+    /// Delete a site that has no hosts, and revoke its join tokens and credentials
     Delete {
         /// Name or ID of the site
         site: String,
     },
+    /// Manage the credentials with which people on site work while it is cut off
+    #[command(subcommand)]
+    Credential(credential::CredentialCommand),
 }
 
 #[derive(Debug, clap::Args)]
@@ -150,6 +155,7 @@ pub(crate) fn run(invocation: &Invocation, command: SiteCommand) -> CliResult {
             let request = ApiRequest::replace(&format!("/sites/{}", meta.id), &manifest, meta.etag);
             report(client.execute(&request)?.json()?, "updated")
         }
+        SiteCommand::Credential(command) => credential::run(invocation, command),
         SiteCommand::List => resource::list(invocation, "", list),
         SiteCommand::Show { site } => resource::show(invocation, &site, show),
         SiteCommand::Delete { site } => {

@@ -17,6 +17,7 @@ pub mod request;
 pub mod restore;
 pub mod scheduling;
 pub mod site;
+pub mod site_credential;
 pub mod token;
 pub mod trash;
 pub mod user;
@@ -72,6 +73,7 @@ macro_rules! registry {
             Reservation(reservations: federation::reservation::ReservationSpec),
             RecoveryPlan(recovery_plans: novacron_protocol::federation::recovery::RecoveryPlanSpec),
             Site(sites: novacron_protocol::site::SiteSpec),
+            SiteCredential(site_credentials: site_credential::SiteCredentialSpec),
         }
     };
 }
@@ -195,7 +197,7 @@ impl ResourceKind {
             Self::Schedule => AccessKind::Schedules,
             Self::SecurityGroup => AccessKind::SecurityGroups,
             Self::Receiver => AccessKind::Receivers,
-            Self::Token => AccessKind::JoinTokens,
+            Self::Token | Self::SiteCredential => AccessKind::JoinTokens,
             Self::User | Self::Login | Self::ApiToken => AccessKind::Users,
         }
     }

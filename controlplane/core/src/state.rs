@@ -28,6 +28,7 @@ pub mod sealed;
 pub mod selection;
 mod site;
 mod site_access;
+mod site_credential;
 pub mod snapshot;
 mod standby;
 mod trash;

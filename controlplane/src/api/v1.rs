@@ -15,6 +15,7 @@ mod network;
 mod operation;
 mod scheduling;
 mod site;
+mod site_credential;
 mod storage;
 mod token;
 mod view;
@@ -48,6 +49,7 @@ pub(super) fn routes() -> RouteTable {
         identity::api_token::group(),
         identity::access::binding::group(),
         site::group(),
+        site_credential::group(),
         token::group(),
         member::group(),
         host::group(),

@@ -37,6 +37,7 @@ pub mod schedule;
 pub mod scheduling;
 pub mod search;
 pub mod site;
+pub mod site_credential;
 pub mod token;
 pub mod trash;
 pub mod user;

@@ -15,6 +15,7 @@ use crate::limits::{
 };
 use crate::power::{BmcAccess, UpsSettings};
 use crate::site::FailoverTimers;
+use crate::site::credential::DesiredCredential;
 use crate::site::register::{LeaseRecord, Ownership, Proposal, RecordVersion, Register, VoterId};
 use crate::{Generation, HostId, Millis, Name, Timestamp, VmId};
 
@@ -93,6 +94,9 @@ pub struct DesiredSite {
     pub link_caps: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ups: Option<UpsSettings>,
+    /// The credentials with which people on site may use this host's page.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub credentials: Vec<DesiredCredential>,
     /// The control plane's [`installation`](crate::site::register::Voter::installation) as a voter.
     pub witness: u64,
     /// Whether this host is one of the site's voters.

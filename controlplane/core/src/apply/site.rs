@@ -1,5 +1,6 @@
 //! Sites: their settings, their voters, and the control plane's vote as their witness.
 
+mod credential;
 mod peers;
 mod standby;
 mod takeover;
@@ -44,6 +45,7 @@ impl Lifecycle for SiteSpec {
             ));
         }
         tx.resources.tokens.remove_where(|token| token.spec.site.as_ref() == Some(&site.meta.name));
+        tx.resources.site_credentials.remove_where(|it| it.spec.site == site.meta.name);
         Ok(tx.delete(site))
     }
 }

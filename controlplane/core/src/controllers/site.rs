@@ -84,7 +84,10 @@ impl SiteController {
     ) -> Vec<Command> {
         let mut commands = Vec::new();
         // The settings of the default site reach its hosts only together with its voters.
-        if state.site_voters(DEFAULT_SITE).is_empty() && state.site(DEFAULT_SITE).is_some() {
+        if state.site_voters(DEFAULT_SITE).is_empty()
+            && (state.site(DEFAULT_SITE).is_some()
+                || !state.site_credentials(DEFAULT_SITE).is_empty())
+        {
             self.changed_sites.insert(DEFAULT_SITE.to_owned());
         }
         self.changed_sites.retain(|site| {

@@ -23,6 +23,7 @@ pub(crate) mod restores;
 mod schedules;
 mod site_members;
 mod site_repositories;
+mod site_credentials;
 mod sites;
 mod trash;
 mod volume_moves;

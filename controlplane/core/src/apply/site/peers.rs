@@ -17,6 +17,7 @@ use crate::resources::backup::catalog::BackupSpec;
 use crate::resources::host::{Host, HostKey, HostSpec};
 use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::site::SiteLedger;
+use crate::resources::site_credential::SiteCredentialSpec;
 use crate::state::State;
 use crate::store::{ObjectChange, Store};
 
@@ -30,6 +31,7 @@ pub(crate) struct SiteInputs {
     pub(super) backups: Store<BackupSpec>,
     pub(super) reserve: FailoverReserve,
     sites: Store<SiteSpec>,
+    credentials: Store<SiteCredentialSpec>,
     ledger: SiteLedger,
 }
 
@@ -41,6 +43,7 @@ impl SiteInputs {
             backups: state.store().clone(),
             reserve: state.failover_reserve.clone(),
             sites: state.store().clone(),
+            credentials: state.store().clone(),
             ledger: state.sites.clone(),
         }
     }
@@ -84,7 +87,9 @@ impl Transaction<'_> {
             | DiffItem::Update { new: (site, _), .. } => site.clone(),
         });
         let settings = self.resources.sites.changes_since(&before.sites);
+        let credentials = self.resources.site_credentials.changes_since(&before.credentials);
         voters
+            .chain(credentials.filter_map(|it| Some(it.new.or(it.old)?.spec.site.to_string())))
             .chain(settings.filter_map(|it| Some(it.new.or(it.old)?.meta.name.to_string())))
             .collect()
     }
@@ -133,6 +138,7 @@ impl Transaction<'_> {
             time_zone,
             link_caps,
             ups,
+            credentials: self.site_credentials(name),
             witness: self.witness().installation,
             is_voter,
             has_bmc: host.spec.bmc.is_some(),
