@@ -64,6 +64,7 @@ use crate::backup::restore::Restorer;
 use crate::backup::runner::BackupRunner;
 use crate::config::Config;
 use crate::control::bandwidth_caps::CappedLink;
+use crate::control::diagnosis::UplinkDiagnosis;
 use crate::control::members::{MembersError, MembersFile};
 use crate::control::rpc::{LoopQuery, RpcHandler};
 use crate::control::site_peers::SitePeers;
@@ -292,6 +293,7 @@ pub async fn run_with(
         described: false,
         name,
         failures: BTreeMap::new(),
+        diagnosis: UplinkDiagnosis::new(clock::since_boot()),
         clock: Clock::start(),
         config,
         executor,
@@ -369,6 +371,7 @@ struct Agent {
     name: Name,
     /// The last connection error per member, to avoid logging it repeatedly.
     failures: BTreeMap<MemberId, String>,
+    diagnosis: UplinkDiagnosis,
     clock: Clock,
     config: Config,
     executor: Executor,

@@ -33,5 +33,6 @@ pub mod site;
 pub mod site_link;
 pub mod telemetry;
 pub mod upgrade;
+pub mod uplink;
 
 pub use class::TrafficClass;

@@ -411,6 +411,11 @@ impl SiteMember {
         self.answers.get(&VoterId::Host(peer)).is_some_and(|answer| now < answer.contact.until)
     }
 
+    /// Whether [`Self::is_answering`] can be true for any peer.
+    pub(crate) fn asks_peers(&self) -> bool {
+        self.assigned.site.as_deref().is_some_and(|site| self.renews(site))
+    }
+
     fn stored_events(&self) -> Vec<SiteEvent> {
         self.stored.notes.events.iter().take(SITE_EVENTS_PER_REPORT_MAX).cloned().collect()
     }

@@ -2,13 +2,15 @@
 
 use novacron_agent_core::HostReconciler;
 use novacron_agent_core::site::HeldLease;
-use novacron_protocol::VmId;
+use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::site::register::TakeoverCause;
 use novacron_protocol::vm::{StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::local::{LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm};
 use novacron_protocol::wire::site::SitePeer;
+use novacron_protocol::wire::uplink::LocalUplink;
+use novacron_protocol::{Name, VmId};
 use tokio::sync::oneshot;
 
 use super::calls::HypervisorCalls;
@@ -16,12 +18,19 @@ use crate::blocking;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::layout::VmFiles;
 
+/// What a request needs besides the reconciler.
+pub(super) struct LocalContext<'a> {
+    pub(super) files: &'a VmFiles,
+    pub(super) calls: &'a HypervisorCalls,
+    pub(super) host: &'a Name,
+    pub(super) uplink: LocalUplink,
+}
+
 /// Responds to an admin socket `request`. A request such as start or stop locally overrides the
 /// target state that the control plane set for the VM.
 pub(super) fn handle(
     core: &mut HostReconciler,
-    files: &VmFiles,
-    calls: &HypervisorCalls,
+    LocalContext { files, calls, host, uplink }: LocalContext<'_>,
     now: std::time::Duration,
     request: LocalRequest,
     response_tx: oneshot::Sender<LocalResponse>,
@@ -63,19 +72,27 @@ pub(super) fn handle(
             Some(vm) => return tail(files.clone(), vm.id, bytes_max, response_tx),
             None => unknown(core, &vm),
         },
-        LocalRequest::Site => LocalResponse::Site(site(core, now)),
+        LocalRequest::Site => LocalResponse::Site(site(core, now, host, uplink)),
         LocalRequest::TakeOver { host } => take_over(core, now, &host),
     };
     // The client may have disconnected.
     let _ = response_tx.send(response);
 }
 
-fn site(core: &HostReconciler, now: std::time::Duration) -> LocalSite {
-    let desired = core.desired();
+fn site(
+    core: &HostReconciler,
+    now: std::time::Duration,
+    host: &Name,
+    uplink: LocalUplink,
+) -> LocalSite {
+    let (desired, unready) = (core.desired(), &core.site_report().status.unready);
     let peer = |peer: &SitePeer| {
         let is_its = |vm: &&DesiredVm| vm.failover.as_ref().is_some_and(|it| it.partner == peer.id);
+        let unready = desired.standby.iter().filter(|vm| is_its(vm) && unready.contains(&vm.id));
         LocalPeer {
             name: peer.name.clone(),
+            address: peer.address.map(|address| address.ip()),
+            unready_vms: unready.map(|vm| vm.name.clone()).collect(),
             is_answering: core.is_answering(now, peer.id),
             standby_vms: desired.standby.iter().filter(is_its).map(|vm| vm.name.clone()).collect(),
         }
@@ -83,6 +100,10 @@ fn site(core: &HostReconciler, now: std::time::Duration) -> LocalSite {
     let HeldLease { lease, is_confirmed } = core.lease();
     LocalSite {
         name: desired.site.as_ref().map_or(DEFAULT_SITE, |site| &site.name).to_owned(),
+        host: host.clone(),
+        uplink: Box::new(uplink),
+        is_hypervisor_ready: core.hypervisor() == HypervisorHealth::Ready,
+        asks_peers: core.asks_peers(),
         has_lease: now < lease.stop_at() && (is_confirmed || desired.site.is_none()),
         peers: desired.site.iter().flat_map(|site| &site.peers).map(peer).collect(),
     }

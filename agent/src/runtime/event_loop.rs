@@ -299,15 +299,19 @@ impl Agent {
                 }
             }
             LoopInput::Local { request, response_tx } => {
-                let calls = &self.executor.calls;
-                admin_requests::handle(
-                    &mut self.core,
-                    &self.files,
-                    calls,
-                    now,
-                    request,
-                    response_tx,
-                );
+                let (clock, members) = (self.clock.system_time(), self.members.list());
+                let context = admin_requests::LocalContext {
+                    files: &self.files,
+                    calls: &self.executor.calls,
+                    host: &self.name,
+                    uplink: self.diagnosis.describe(
+                        now,
+                        clock,
+                        members,
+                        self.reporter.is_connected(),
+                    ),
+                };
+                admin_requests::handle(&mut self.core, context, now, request, response_tx);
             }
             LoopInput::Reconciler(call) => call.0(&mut self.core),
             LoopInput::ScheduledAction { vm, kind, outcome_tx } => {
@@ -425,6 +429,8 @@ impl Agent {
     }
 
     fn handle_link(&mut self, event: LinkEvent, uplink: &Uplink) {
+        let identity = uplink.endpoint().identity().current();
+        self.diagnosis.handle_link(clock::since_boot(), &event, &identity);
         match event {
             LinkEvent::Up(member, session) => {
                 tracing::info!(%member, addr = %session.remote_addr(), "connected");

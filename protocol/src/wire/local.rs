@@ -1,9 +1,12 @@
 //! Protocol of the agent's local admin socket, for use when the control plane is unreachable. A
 //! request and its response are one line of JSON each.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::vm::{StopMode, TargetState, VmState};
+use crate::wire::uplink::LocalUplink;
 use crate::{Bounded as _, Millis, Name, VmId};
 
 /// A request to the agent's admin socket. `vm` is a VM id or name.
@@ -36,7 +39,7 @@ pub enum LocalRequest {
         vm: String,
         bytes_max: u32,
     },
-    /// Describes the host's site.
+    /// Describes the host's site and uplink.
     Site,
     /// Takes over the VMs of another host of the site, which a person has found to be off.
     TakeOver {
@@ -61,6 +64,13 @@ pub enum LocalResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalSite {
     pub name: String,
+    /// The name of this host.
+    pub host: Name,
+    pub uplink: Box<LocalUplink>,
+    /// Whether libvirt answers. If not, the states of the VMs are the last known ones.
+    pub is_hypervisor_ready: bool,
+    /// Whether this host asks its peers for a lease. If not, their silence means nothing.
+    pub asks_peers: bool,
     /// Whether this host may start its HA VMs.
     pub has_lease: bool,
     pub peers: Vec<LocalPeer>,
@@ -70,9 +80,12 @@ pub struct LocalSite {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalPeer {
     pub name: Name,
+    pub address: Option<IpAddr>,
     pub is_answering: bool,
     /// Its VMs that have this host as their standby host.
     pub standby_vms: Vec<Name>,
+    /// Those of them that this host could not start now.
+    pub unready_vms: Vec<Name>,
 }
 
 /// The agent's view of a VM.

@@ -111,6 +111,11 @@ impl HostReconciler {
         self.site.is_answering(now, peer)
     }
 
+    /// Whether this host asks its peers for a lease, and so knows which of them answer.
+    pub fn asks_peers(&self) -> bool {
+        self.site.asks_peers()
+    }
+
     /// Keeps a record of a request that was made on this host, for the cluster's audit log.
     pub fn record_request(&mut self, now: Duration, vm: Option<VmId>, message: &str) {
         self.site.record_event(now, SiteEventKind::LocalRequest, vm, message);

@@ -7,12 +7,15 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use novacron_protocol::Name;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalSite, LocalVm};
+use novacron_protocol::wire::uplink::{LocalUplink, UplinkState};
 use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
+use crate::output::age;
 use crate::output::table::{Cell, Table, Tone};
 use crate::sanitize;
 
@@ -122,9 +125,14 @@ fn site(invocation: &Invocation, site: &LocalSite) -> String {
     for peer in &site.peers {
         let state = match peer.is_answering {
             true => Cell::toned("answering", Tone::Good),
+            false if !site.asks_peers => Cell::dim("not asked"),
             false => Cell::toned("silent", Tone::Warn),
         };
-        let vms = Vec::from_iter(peer.standby_vms.iter().map(|name| name.as_str())).join(", ");
+        let vm = |name: &Name| match peer.unready_vms.contains(name) {
+            true => format!("{name} (not ready)"),
+            false => name.to_string(),
+        };
+        let vms = Vec::from_iter(peer.standby_vms.iter().map(vm)).join(", ");
         table.row(vec![
             Cell::new(&peer.name),
             state,
@@ -137,7 +145,35 @@ fn site(invocation: &Invocation, site: &LocalSite) -> String {
         "has no lease, and keeps its HA VMs off"
     };
     let peers = invocation.output.table_or(&table, "it knows no other host");
-    format!("this host of site {} {lease}\n{peers}", sanitize::lines(&site.name).trim_end())
+    let hypervisor = match site.is_hypervisor_ready {
+        true => "",
+        false => "its hypervisor does not answer, so its VMs cannot be changed\n",
+    };
+    let (name, uplink) = (sanitize::one_line(&site.name), uplink(invocation, &site.uplink));
+    format!("host {} of site {name} {lease}\n{hypervisor}{peers}\n{uplink}", site.host)
+}
+
+fn uplink(invocation: &Invocation, uplink: &LocalUplink) -> String {
+    let mut table = Table::new(&["MEMBER", "STATE", "LAST ERROR"]);
+    for member in &uplink.members {
+        let tone = if member.state == UplinkState::Connected { Tone::Good } else { Tone::Warn };
+        table.row(vec![
+            Cell::new(&member.address),
+            Cell::toned(member.state, tone),
+            Cell::or_dash(Some(&member.detail).filter(|it| !it.is_empty())),
+        ]);
+    }
+    let since = match uplink.down_for_ms.map(age::span) {
+        Some(span) if uplink.has_connected => format!("the uplink has been down for {span}\n"),
+        Some(span) => format!("the uplink has been down since the agent started, {span} ago\n"),
+        None => String::new(),
+    };
+    format!(
+        "{since}{}\nthis host's clock reads {}\n{}",
+        sanitize::one_line(&uplink.explanation),
+        uplink.clock,
+        invocation.output.table_or(&table, "it knows no member")
+    )
 }
 
 fn list(invocation: &Invocation, vms: &[LocalVm]) -> String {
