@@ -53,7 +53,7 @@ dashboard/dist/index.html: $(NODE_MODULES) $(DASHBOARD_SOURCES) docs/openapi.jso
 	$(NPM) run --silent build
 
 .PHONY: dashboard
-dashboard: dashboard/dist/index.html ## Build the web dashboard, which members embed
+dashboard: dashboard/dist/index.html ## Build the web dashboard and the site page, which members and agents embed
 
 .PHONY: build
 build: dashboard ## Build the programs and the lab

@@ -7,7 +7,9 @@ import { licences } from "./licences";
 
 const member = new URL(process.env.NOVACRON_MEMBER ?? "https://localhost:7411").origin;
 
-export default defineConfig({
+export default defineConfig(({ mode }) => ({
+  // `--mode site` builds the page that agents serve, into site/dist.
+  root: mode === "site" ? fileURLToPath(new URL("site", import.meta.url)) : undefined,
   plugins: [react(), licences()],
   resolve: { alias: { "~": fileURLToPath(new URL("src", import.meta.url)) } },
   // noVNC uses top-level await, which needs ES2022.
@@ -32,4 +34,4 @@ export default defineConfig({
       },
     },
   },
-});
+}));

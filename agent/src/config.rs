@@ -62,6 +62,8 @@ pub struct Config {
     /// Address at which other hosts reach this one, if it differs from the address that the control
     /// plane sees.
     pub advertise: Option<SocketAddr>,
+    /// Address on which this host serves the site page over HTTPS. Off by default.
+    pub site_page: Option<SocketAddr>,
     /// Number of parallel connections, each with its own compressor, that carry guest memory in an
     /// outgoing migration.
     pub multifd: Option<NonZeroU8>,

@@ -5,7 +5,7 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | [`runtime`] | host checks, startup, the event loop, task execution and the admin socket |
+//! | [`runtime`] | host checks, startup, the event loop, task execution, the admin socket and the site page |
 //! | [`control`] | joining, sessions to the control plane, RPCs and bandwidth caps |
 //! | [`config`] | `agent.toml` |
 //! | `migration` | live migration and its page cache |

@@ -16,11 +16,13 @@ mod executor;
 mod input;
 mod journal_writer;
 mod lease;
+mod local_client;
 mod replica_tracker;
 mod reporter;
 mod saved_guest;
 mod schedules;
 mod shutdown;
+mod site_page;
 mod snapshots;
 mod standby;
 mod traces;
@@ -36,11 +38,13 @@ use executor::Executor;
 use input::LoopInput;
 use journal_writer::JournalWriter;
 use lease::LeaseHolder;
+use local_client::LocalClient;
 use novacron_agent_core::site::SiteOptions;
 use novacron_agent_core::{HostReconciler, TaskOutcome};
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
+use novacron_protocol::site::credential::DesiredCredential;
 use novacron_protocol::site::lease::WITH_WATCHDOG;
 use novacron_protocol::storage::pool::PoolReport;
 use novacron_protocol::storage::volume::Volume;
@@ -55,6 +59,7 @@ use replica_tracker::ReplicationTracker;
 use reporter::Reporter;
 use schedules::{ScheduleRunner, VmActions};
 use shutdown::ShutdownDriver;
+use site_page::SitePage;
 use standby::StandbyStock;
 use tokio::sync::{mpsc, oneshot, watch};
 use traces::TaskTraces;
@@ -167,6 +172,7 @@ pub async fn run_with(
     let pools = PoolMonitor::new(copier.clone());
     let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx)
         .with_maintenance(StepServer::new(throttle.hook()));
+    let local_client = LocalClient { inputs_tx: inputs_tx.clone() };
     let (uplink, links_rx, messages_rx) =
         Uplink::start(Arc::clone(&identity), &data_dir, config.port, members.list(), rpc_handler)
             .map_err(|error| io(Path::new("UDP socket"), error))?;
@@ -270,6 +276,15 @@ pub async fn run_with(
         backups: backups.clone(),
     };
     let schedules = ScheduleRunner::open(&data_dir, actions, uplink.links(), wall);
+    let (credentials_tx, credentials_rx) = watch::channel(site_page::credentials(core.desired()));
+    let page = config.site_page.map(|address| SitePage {
+        address,
+        data_dir: data_dir.clone(),
+        host: name.clone(),
+        client: local_client.clone(),
+        credentials_rx,
+    });
+    let _page = page.map(SitePage::start).transpose().map_err(threads)?;
     let mut agent = Agent {
         core,
         lease,
@@ -287,6 +302,7 @@ pub async fn run_with(
         throttle,
         site_peers,
         site_rx,
+        credentials_tx,
         stock,
         host_info: None,
         inventory: None,
@@ -317,6 +333,8 @@ pub async fn run_with(
         ended = agent.run_loop(&uplink, inputs_rx, links_rx, messages_rx) => ended,
         ended = stop => ended,
         () = admin_socket::serve(admin_socket, inputs_tx.clone()) => Ok(()),
+        () = stop => Ok(()),
+        () = admin_socket::serve(admin_socket, local_client) => Ok(()),
         () = systemd::feed_watchdog(alive) => Ok(()),
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
         () = Box::pin(collector.run(samples, || assigned_vms(inputs_tx.clone()))) => Ok(()),
@@ -353,6 +371,8 @@ struct Agent {
     reporter: Reporter,
     site_peers: SitePeers,
     site_rx: mpsc::Receiver<(HostId, SiteMessage)>,
+    /// The credentials that the site page accepts.
+    credentials_tx: watch::Sender<Vec<DesiredCredential>>,
     stock: StandbyStock,
     throttle: Arc<LinkThrottle>,
     /// The generation of the desired state whose site and foreign clusters the endpoint trusts.

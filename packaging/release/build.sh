@@ -13,7 +13,7 @@ cd "$(dirname "$0")/../.."
 arch=${ARCH:-$NATIVE} programs=("${PACKAGES[@]%:*}")
 # Naming the native target would move the build to another directory.
 [ "$arch" = "$NATIVE" ] || set -- --target "$(cpu_of "$arch")-unknown-linux-gnu" "$@"
-# The control plane embeds the dashboard.
+# The control plane embeds the dashboard, and the agent the site page.
 make --no-print-directory --silent dashboard
 exec packaging/release/cross-env.sh "$arch" "${CARGO:-cargo}" build --locked --profile "$PROFILE" --workspace \
     --features novacron-controlplane/jemalloc "${programs[@]/#/--bin=}" "$@"

@@ -31,6 +31,7 @@ pub mod replication;
 pub mod sample_clock;
 pub mod schedule;
 pub mod site;
+pub mod site_gate;
 pub mod telemetry;
 pub mod ups;
 pub mod vm;

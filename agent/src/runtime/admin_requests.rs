@@ -1,4 +1,4 @@
-//! Handles requests from the admin socket.
+//! Handles requests from the admin socket and the site page.
 
 use novacron_agent_core::HostReconciler;
 use novacron_agent_core::site::HeldLease;
@@ -23,6 +23,8 @@ pub(super) struct LocalContext<'a> {
     pub(super) files: &'a VmFiles,
     pub(super) calls: &'a HypervisorCalls,
     pub(super) host: &'a Name,
+    /// Who made the request, such as `with --local`.
+    pub(super) origin: &'a str,
     pub(super) uplink: LocalUplink,
 }
 
@@ -30,7 +32,7 @@ pub(super) struct LocalContext<'a> {
 /// target state that the control plane set for the VM.
 pub(super) fn handle(
     core: &mut HostReconciler,
-    LocalContext { files, calls, host, uplink }: LocalContext<'_>,
+    LocalContext { files, calls, host, origin, uplink }: LocalContext<'_>,
     now: std::time::Duration,
     request: LocalRequest,
     response_tx: oneshot::Sender<LocalResponse>,
@@ -38,14 +40,14 @@ pub(super) fn handle(
     let response = match request {
         LocalRequest::List => LocalResponse::Vms(vms(core).collect()),
         LocalRequest::Start { vm } => {
-            apply_override(core, now, &vm, TargetState::Running, StopMode::Graceful)
+            apply_override(core, now, origin, &vm, TargetState::Running, StopMode::Graceful)
         }
         LocalRequest::Stop { vm, how } => match how.stop_mode() {
-            Ok(mode) => apply_override(core, now, &vm, TargetState::Stopped, mode),
+            Ok(mode) => apply_override(core, now, origin, &vm, TargetState::Stopped, mode),
             Err(message) => LocalResponse::Rejected(message),
         },
         LocalRequest::Pause { vm } => {
-            apply_override(core, now, &vm, TargetState::Paused, StopMode::Graceful)
+            apply_override(core, now, origin, &vm, TargetState::Paused, StopMode::Graceful)
         }
         LocalRequest::Resume { vm } => match find(core, &vm) {
             Some(vm) if vm.state != VmState::Paused => refuse(&vm),
@@ -53,15 +55,19 @@ pub(super) fn handle(
             // request the pause. The target state needs no change; just tell the hypervisor to
             // resume the guest.
             Some(vm) if vm.target == TargetState::Running => {
+                let message = format!("a resume of VM {} was requested {origin}", vm.name);
+                core.record_request(now, Some(vm.id), &message);
                 return call_hypervisor(core, calls, vm, response_tx, |hypervisor, vm| {
                     hypervisor.resume(vm)
                 });
             }
-            _ => apply_override(core, now, &vm, TargetState::Running, StopMode::Graceful),
+            _ => apply_override(core, now, origin, &vm, TargetState::Running, StopMode::Graceful),
         },
         LocalRequest::Reset { vm } => match find(core, &vm) {
             Some(vm) if !matches!(vm.state, VmState::Running | VmState::Paused) => refuse(&vm),
             Some(vm) => {
+                let message = format!("a reset of VM {} was requested {origin}", vm.name);
+                core.record_request(now, Some(vm.id), &message);
                 return call_hypervisor(core, calls, vm, response_tx, |hypervisor, vm| {
                     hypervisor.reset(vm)
                 });
@@ -73,7 +79,7 @@ pub(super) fn handle(
             None => unknown(core, &vm),
         },
         LocalRequest::Site => LocalResponse::Site(site(core, now, host, uplink)),
-        LocalRequest::TakeOver { host } => take_over(core, now, &host),
+        LocalRequest::TakeOver { host } => take_over(core, now, origin, &host),
     };
     // The client may have disconnected.
     let _ = response_tx.send(response);
@@ -109,7 +115,12 @@ fn site(
     }
 }
 
-fn take_over(core: &mut HostReconciler, now: std::time::Duration, host: &str) -> LocalResponse {
+fn take_over(
+    core: &mut HostReconciler,
+    now: std::time::Duration,
+    origin: &str,
+    host: &str,
+) -> LocalResponse {
     let mut peers = core.desired().site.iter().flat_map(|site| &site.peers);
     let peer = peers.find(|it| it.name.as_str() == host || it.id.to_string() == host);
     let Some(SitePeer { id, name, .. }) = peer.cloned() else {
@@ -118,11 +129,7 @@ fn take_over(core: &mut HostReconciler, now: std::time::Duration, host: &str) ->
     match core.take_over(now, id, TakeoverCause::Operator) {
         Ok(vms) => {
             tracing::warn!(host = %name, vms = vms.len(), "taking over from a host that was declared to be off");
-            core.record_request(
-                now,
-                None,
-                &format!("host {name} was declared to be off with --local"),
-            );
+            core.record_request(now, None, &format!("host {name} was declared to be off {origin}"));
             let taken = core.desired().standby.iter().filter(|vm| vms.contains(&vm.id));
             LocalResponse::TakenOver(taken.map(|vm| vm.name.clone()).collect())
         }
@@ -133,6 +140,7 @@ fn take_over(core: &mut HostReconciler, now: std::time::Duration, host: &str) ->
 fn apply_override(
     core: &mut HostReconciler,
     now: std::time::Duration,
+    origin: &str,
     text: &str,
     target: TargetState,
     mode: StopMode,
@@ -144,7 +152,7 @@ fn apply_override(
             core.record_request(
                 now,
                 Some(vm.id),
-                &format!("VM {} was set to {target} with --local", vm.name),
+                &format!("VM {} was set to {target} {origin}", vm.name),
             );
             (vm.target, vm.overridden) = (target, true);
             LocalResponse::Vms(vec![vm])

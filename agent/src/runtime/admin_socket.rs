@@ -9,10 +9,9 @@ use std::{fs, io};
 use novacron_protocol::wire::local::{LocalRequest, LocalResponse};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::input::LoopInput;
+use super::local_client::LocalClient;
 use crate::files;
 
 /// File name of the admin socket in the agent's data directory.
@@ -22,6 +21,8 @@ pub const SOCKET: &str = "local.sock";
 const REQUEST_BYTES_MAX: u64 = 4 << 10;
 /// Time limit per request, so that an idle client cannot block later ones.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Names the author of a request in the audit log.
+const ORIGIN: &str = "with --local";
 
 /// Binds the admin socket in `data_dir`, replacing a stale one.
 ///
@@ -36,36 +37,25 @@ pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
 }
 
 /// Serves admin requests one at a time, forever.
-pub(crate) async fn serve(listener: UnixListener, inputs_tx: mpsc::Sender<LoopInput>) {
+pub(super) async fn serve(listener: UnixListener, client: LocalClient) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             // Accept fails when file descriptors run out, so back off and retry.
             tokio::time::sleep(REQUEST_TIMEOUT).await;
             continue;
         };
-        if let Ok(Err(error)) =
-            timeout(REQUEST_TIMEOUT, handle_connection(stream, &inputs_tx)).await
-        {
+        if let Ok(Err(error)) = timeout(REQUEST_TIMEOUT, handle_connection(stream, &client)).await {
             tracing::debug!(%error, "admin socket request failed");
         }
     }
 }
 
-async fn handle_connection(
-    stream: UnixStream,
-    inputs_tx: &mpsc::Sender<LoopInput>,
-) -> io::Result<()> {
+async fn handle_connection(stream: UnixStream, client: &LocalClient) -> io::Result<()> {
     let mut reader = BufReader::new(stream).take(REQUEST_BYTES_MAX);
     let mut line = String::new();
     reader.read_line(&mut line).await?;
     let response = match serde_json::from_str::<LocalRequest>(&line) {
-        Ok(request) => {
-            let (response_tx, response_rx) = oneshot::channel();
-            let stopping = || io::Error::other("the agent is stopping");
-            let input = LoopInput::Local { request, response_tx };
-            inputs_tx.send(input).await.map_err(|_| stopping())?;
-            response_rx.await.map_err(|_| stopping())?
-        }
+        Ok(request) => client.send(request, ORIGIN).await,
         Err(error) => LocalResponse::Rejected(format!("invalid request: {error}")),
     };
     let mut text = serde_json::to_vec(&response).map_err(io::Error::other)?;

@@ -23,7 +23,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::input::LoopInput;
 use super::reporter::LeaderSession;
-use super::{Agent, RunError, admin_requests, lease_file_error};
+use super::{Agent, RunError, admin_requests, lease_file_error, site_page};
 use crate::blocking;
 use crate::control::bandwidth_caps::{self, CappedLink};
 use crate::control::rpc::LoopQuery;
@@ -151,6 +151,7 @@ impl Agent {
         if self.trusted_at.replace(desired.generation) != Some(desired.generation) {
             uplink.endpoint().set_foreign_trust(desired.foreign_clusters.clone());
             self.site_peers.sync(desired.site.as_deref());
+            self.credentials_tx.send_replace(site_page::credentials(desired));
             self.update_link_caps();
         }
     }
@@ -298,12 +299,13 @@ impl Agent {
                     self.update_inventory(disk_space, uplink);
                 }
             }
-            LoopInput::Local { request, response_tx } => {
+            LoopInput::Local { request, origin, response_tx } => {
                 let (clock, members) = (self.clock.system_time(), self.members.list());
                 let context = admin_requests::LocalContext {
                     files: &self.files,
                     calls: &self.executor.calls,
                     host: &self.name,
+                    origin: &origin,
                     uplink: self.diagnosis.describe(
                         now,
                         clock,
@@ -458,6 +460,8 @@ impl Agent {
                     tracing::error!(%member, "{text}");
                 }
                 self.core.handle_removed(clock::since_boot());
+                // No revocation can reach this host any more.
+                self.credentials_tx.send_replace(Vec::new());
                 // This host is no longer in the cluster, so delete the guest data that it cached
                 // from past migrations.
                 let migration_cache = self.migration_cache.clone();

@@ -35,9 +35,11 @@ pub(crate) enum LoopInput {
         changes: HypervisorResult<Vec<String>>,
     },
     InventoryRefresh(HypervisorResult<Option<HostNetworks>>, Option<DiskCapacity>),
-    /// A request on the admin socket.
+    /// A request on the admin socket or the site page.
     Local {
         request: LocalRequest,
+        /// Who made the request, for the audit log.
+        origin: String,
         response_tx: oneshot::Sender<LocalResponse>,
     },
     Reconciler(ReconcilerCall),

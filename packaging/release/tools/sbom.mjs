@@ -51,7 +51,9 @@ function dashboardPackages() {
 function generate(crate, target) {
   const [program, ...libraries] = crates(crate, target);
   program.type = Enums.ComponentType.Application;
-  for (const embedded of crate === "novacron-controlplane" ? dashboardPackages() : []) {
+  // Agents embed the site page, which is built from the dashboard's packages.
+  const embedsDashboard = crate === "novacron-controlplane" || crate.endsWith("-agent");
+  for (const embedded of embedsDashboard ? dashboardPackages() : []) {
     program.dependencies.add(embedded.bomRef);
     libraries.push(embedded);
   }

@@ -1,6 +1,7 @@
 //! A shop behind NAT keeps its HA VMs running, and fails over, with and without its uplink.
 
 mod power;
+mod page;
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,0 +1,72 @@
+// The other hosts of the site, and the takeover from one that is off.
+
+import { useState } from "react";
+import { Badge, Button, Card, ConfirmDialog, Notice, Properties, Section, toast } from "~/ui";
+import { type LocalPeer, type LocalSite, takeOver } from "./agent";
+
+function TakeoverDialog({ peer, onClose }: { peer: LocalPeer; onClose: () => void }) {
+  async function confirm() {
+    const vms = await takeOver(peer);
+    if (vms.length > 0) toast(`This host is starting ${vms.join(", ")}`);
+    else toast(`This host no longer waits for ${peer.name}, but took over none of its VMs`, "warn");
+  }
+  return (
+    <ConfirmDialog
+      title={`Take over from ${peer.name}`}
+      confirmLabel={`${peer.name} is off: take over`}
+      typed={peer.name}
+      onConfirm={confirm}
+      onClose={onClose}
+    >
+      <Notice tone="warn" title={`First check that ${peer.name} is off, or unplug its power`}>
+        This host cannot tell a failed host from a broken network cable. If {peer.name} is still
+        running, its VMs will run twice, and what its copies write from now on is set aside.
+      </Notice>
+      <p>
+        Unless its disks are shared, a VM restarts from its latest replica or backup, or from its
+        image. It lacks the changes made since.
+      </p>
+    </ConfirmDialog>
+  );
+}
+
+/** Lists the other hosts. This host knows only those of their VMs that it would take over. */
+export function Peers({ site }: { site: LocalSite }) {
+  const [lost, setLost] = useState<LocalPeer>();
+  if (site.peers.length === 0) return null;
+  const state = (peer: LocalPeer) => {
+    if (peer.is_answering) return <Badge tone="ok">answers</Badge>;
+    return site.asks_peers ? <Badge tone="warn">does not answer</Badge> : <Badge>not asked</Badge>;
+  };
+  const vms = (peer: LocalPeer) =>
+    peer.standby_vms.map((vm) => (peer.unready_vms.includes(vm) ? `${vm} (not ready)` : vm));
+  return (
+    <Section title="Other hosts" description="To control a host's VMs, open that host's page.">
+      <div className="grid">
+        {site.peers.map((peer) => (
+          <Card
+            key={peer.name}
+            title={peer.name}
+            actions={
+              site.asks_peers &&
+              !peer.is_answering && (
+                <Button variant="danger" onClick={() => setLost(peer)}>
+                  {peer.name} is off: take over
+                </Button>
+              )
+            }
+          >
+            <Properties
+              items={[
+                ["State", state(peer)],
+                ["Address", peer.address],
+                ["VMs to take over", vms(peer).join(", ")],
+              ]}
+            />
+          </Card>
+        ))}
+      </div>
+      {lost && <TakeoverDialog peer={lost} onClose={() => setLost(undefined)} />}
+    </Section>
+  );
+}

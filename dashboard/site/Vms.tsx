@@ -1,0 +1,84 @@
+// The VMs of this host, and their power buttons.
+
+import { useState } from "react";
+import { useAction } from "~/api";
+import { Button, ConfirmDialog, Notice, Section, StateBadge, Table, toast } from "~/ui";
+import { type LocalSite, type LocalVm, startVm, stopVm } from "./agent";
+
+function StopDialog({ vm, onClose }: { vm: LocalVm; onClose: () => void }) {
+  // A guest that was already asked to shut down can only be forced.
+  const isForced = vm.target === "stopped";
+  const verb = isForced ? "Force off" : "Stop";
+  async function stop() {
+    await stopVm(vm, isForced ? "force" : "graceful");
+    toast(`Asked the host to stop ${vm.name}`);
+  }
+  return (
+    <ConfirmDialog
+      title={`${verb} ${vm.name}`}
+      confirmLabel={verb}
+      onConfirm={stop}
+      onClose={onClose}
+    >
+      {isForced
+        ? "This is like pulling the plug. Unsaved data is lost."
+        : "The guest is asked to shut down, and is forced off if it takes too long."}
+    </ConfirmDialog>
+  );
+}
+
+/** Lists the VMs. Their states are unknown while the hypervisor does not answer. */
+export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
+  const [stopping, setStopping] = useState<LocalVm>();
+  const start = useAction(startVm, {
+    onSuccess: (_, vm) => toast(`Asked the host to start ${vm.name}`),
+  });
+  const buttons = (vm: LocalVm) => (
+    <div className="row">
+      {vm.target !== "running" && (
+        <Button small aria-label={`Start ${vm.name}`} onClick={() => start.mutate(vm)}>
+          Start
+        </Button>
+      )}
+      {(vm.target !== "stopped" || vm.state !== "stopped") && (
+        <Button small onClick={() => setStopping(vm)}>
+          {vm.target === "stopped" ? "Force off" : "Stop"}
+          <span className="visually-hidden"> {vm.name}</span>
+        </Button>
+      )}
+    </div>
+  );
+  return (
+    <Section title="VMs on this host">
+      {!site.is_hypervisor_ready && (
+        <Notice tone="warn" title="The hypervisor does not answer">
+          VMs may still be running. A start or stop takes effect when it answers again.
+        </Notice>
+      )}
+      {!site.has_lease && (
+        <Notice tone="warn" title="This host has no lease">
+          It keeps its HA VMs off, because another host may be running them.
+        </Notice>
+      )}
+      <Table
+        label="VMs"
+        rows={vms.filter((vm) => vm.target !== "absent")}
+        rowKey={(vm) => vm.id}
+        empty="This host has no VMs"
+        wrapOnPhone
+        columns={[
+          { header: "Name", cell: (vm) => vm.name },
+          {
+            header: "State",
+            width: 110,
+            cell: (vm) => <StateBadge state={site.is_hypervisor_ready ? vm.state : "unknown"} />,
+          },
+          { header: "Should be", width: 110, secondary: true, cell: (vm) => vm.target },
+          { header: "Note", secondary: true, cell: (vm) => vm.reason },
+          { header: "Actions", cell: buttons },
+        ]}
+      />
+      {stopping && <StopDialog vm={stopping} onClose={() => setStopping(undefined)} />}
+    </Section>
+  );
+}
