@@ -226,3 +226,26 @@ async fn hosts_may_open_one_session_per_migration() {
     soon(sessions[7].1.recv()).await.unwrap();
     assert!(sessions.iter().all(|(dialled, _)| dialled.ended().is_none()));
 }
+
+#[tokio::test]
+async fn only_hosts_of_one_site_accept_each_others_expired_certificates() {
+    let cluster = Cluster::new();
+    let stores = [1, 2, 3].map(|n| IdentityStore::new(cluster.host_for(n, Duration::ZERO)));
+    // Host 3 claims to be in the site of host 1, which does not know it.
+    for (store, peer) in stores.iter().zip([2, 1, 1]) {
+        store.set_site_peers([host_id(peer)].into());
+    }
+    let has_expired = |at: usize| novacron_transport::renew::has_expired(&stores[at].current());
+    crate::cluster::until(|| (0..3).all(has_expired)).await;
+    // Validity has a resolution of one second.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let [server, peer, stranger] =
+        stores.each_ref().map(|store| endpoint_of(store, EndpointOptions::default()));
+    let (addr, expected) = (server.local_addr(), Some(Peer::Host(host_id(1))));
+
+    let (dialled, accepted) = tokio::join!(peer.connect(addr, expected), accept_session(&server));
+    assert_eq!(Some(dialled.unwrap().peer()), expected);
+    assert_eq!(accepted.peer(), Peer::Host(host_id(2)));
+    let refused = soon(stranger.connect(addr, expected)).await.unwrap_err();
+    assert!(matches!(refused, ConnectError::NotAccepted { .. }), "{refused}");
+}
