@@ -172,7 +172,7 @@ pub async fn run_with(
     let pools = PoolMonitor::new(copier.clone());
     let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx)
         .with_maintenance(StepServer::new(throttle.hook()));
-    let local_client = LocalClient { inputs_tx: inputs_tx.clone() };
+    let local_client = LocalClient { inputs_tx: inputs_tx.clone(), consoles: rpc_handler.clone() };
     let (uplink, links_rx, messages_rx) =
         Uplink::start(Arc::clone(&identity), &data_dir, config.port, members.list(), rpc_handler)
             .map_err(|error| io(Path::new("UDP socket"), error))?;

@@ -233,6 +233,11 @@ impl CommandLine {
             return Err(CliError::new("this command cannot act in a peer cluster")
                 .hint("log in to that cluster, and run it without `--cluster`"));
         }
+        if let (Some(socket), Command::Vm(command)) = (invocation.local(), &self.command)
+            && let Some(result) = command.run_local_console(&invocation, socket)
+        {
+            return result;
+        }
         match invocation.local() {
             Some(socket) => local::run(&invocation, socket, &self.command.local_requests()?),
             None => self.command.run(&invocation),
@@ -254,7 +259,7 @@ impl Command {
         requests.ok_or_else(|| {
             CliError::new("this command is not available with --local").hint(
                 "--local supports `vm list`, `start`, `stop`, `restart`, `pause`, `resume`, \
-                 `reset` and `console`, and `host list` and `confirm-down`",
+                 `reset`, `console` and `vnc`, and `host list` and `confirm-down`",
             )
         })
     }

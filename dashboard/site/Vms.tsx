@@ -1,9 +1,10 @@
-// The VMs of this host, and their power buttons.
+// The VMs of this host, with their power buttons and consoles.
 
 import { useState } from "react";
 import { useAction } from "~/api";
 import { Button, ConfirmDialog, Notice, Section, StateBadge, Table, toast } from "~/ui";
-import { type LocalSite, type LocalVm, startVm, stopVm } from "./agent";
+import { hasConsole, type LocalSite, type LocalVm, startVm, stopVm } from "./agent";
+import { ConsoleDialog } from "./ConsoleDialog";
 
 function StopDialog({ vm, onClose }: { vm: LocalVm; onClose: () => void }) {
   // A guest that was already asked to shut down can only be forced.
@@ -30,11 +31,18 @@ function StopDialog({ vm, onClose }: { vm: LocalVm; onClose: () => void }) {
 /** Lists the VMs. Their states are unknown while the hypervisor does not answer. */
 export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
   const [stopping, setStopping] = useState<LocalVm>();
+  const [viewedId, setViewedId] = useState<string>();
+  const viewed = vms.find((vm) => vm.id === viewedId);
   const start = useAction(startVm, {
     onSuccess: (_, vm) => toast(`Asked the host to start ${vm.name}`),
   });
   const buttons = (vm: LocalVm) => (
     <div className="row">
+      {hasConsole(vm) && (
+        <Button small aria-label={`Console of ${vm.name}`} onClick={() => setViewedId(vm.id)}>
+          Console
+        </Button>
+      )}
       {vm.target !== "running" && (
         <Button small aria-label={`Start ${vm.name}`} onClick={() => start.mutate(vm)}>
           Start
@@ -75,10 +83,11 @@ export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
           },
           { header: "Should be", width: 110, secondary: true, cell: (vm) => vm.target },
           { header: "Note", secondary: true, cell: (vm) => vm.reason },
-          { header: "Actions", cell: buttons },
+          { header: "Actions", width: 200, cell: buttons },
         ]}
       />
       {stopping && <StopDialog vm={stopping} onClose={() => setStopping(undefined)} />}
+      {viewed && <ConsoleDialog vm={viewed} onClose={() => setViewedId(undefined)} />}
     </Section>
   );
 }

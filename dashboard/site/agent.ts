@@ -10,6 +10,7 @@ export interface LocalVm {
   state: string;
   target: string;
   reason: string;
+  has_display: boolean;
 }
 
 /** Another host of the site. */
@@ -96,3 +97,12 @@ export async function takeOver(peer: LocalPeer): Promise<string[]> {
   const request = { "take-over": { host: peer.name } };
   return (await send<{ "taken-over": string[] }>(request))["taken-over"];
 }
+
+/** Whether the guest is in a state that has a console. */
+export const hasConsole = (vm: LocalVm) => ["running", "paused", "stopping"].includes(vm.state);
+
+/** The WebSocket of a console. The credential is a subprotocol, to keep it out of the URL. */
+export const consoleSocket = (id: string, kind: "serial" | "vnc") => ({
+  url: `${location.origin.replace("http", "ws")}/api/consoles/${id}/${kind}`,
+  protocols: ["novacron", session.get().secret ?? "-"],
+});

@@ -24,7 +24,7 @@ use novacron_protocol::{Name, ObjectId, VmId, VolumeId};
 use novacron_repository::access::StepServer;
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::net::UnixStream;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -55,6 +55,16 @@ pub struct RpcHandler {
     open_disks: OpenDisks,
     maintenance: StepServer,
     upgrades: UpgradeHandler,
+}
+
+/// One viewer's connection to a guest's console or display.
+#[derive(Debug)]
+pub(crate) struct OpenConsole {
+    pub(crate) socket: UnixStream,
+    /// The earlier output of a serial console.
+    pub(crate) history: Option<Vec<u8>>,
+    /// Counts the console as open.
+    pub(crate) permit: OwnedSemaphorePermit,
 }
 
 /// A query to the event loop. The response is `None` until the agent has listed the host's domains.
@@ -205,23 +215,9 @@ impl RpcHandler {
         vm: VmId,
         port: ConsoleKind,
     ) -> Result<(), SessionError> {
-        let Ok(permit) = Arc::clone(&self.consoles).try_acquire_owned() else {
-            return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
-        };
-        let local = match port {
-            ConsoleKind::Serial => self.serial.join(vm, Box::pin(self.open_port(vm, port))).await,
-            ConsoleKind::Vnc => self.open_port(vm, port).await,
-        };
-        match local {
-            Ok(local) => {
-                let mut response = CallResponse::Done;
-                // Reading the log after joining can repeat a few bytes, but loses none.
-                if port == ConsoleKind::Serial
-                    && let history @ CallResponse::Console(_) =
-                        self.console_tail(vm, SERIAL_HISTORY_BYTES).await
-                {
-                    response = history;
-                }
+        match self.open_console(vm, port).await {
+            Ok(OpenConsole { socket: local, history, permit }) => {
+                let response = history.map_or(CallResponse::Done, CallResponse::Console);
                 let remote = call.open_channel(&response).await?;
                 tokio::spawn(async move {
                     let ended = tunnel::forward(local, remote).await;
@@ -232,6 +228,28 @@ impl RpcHandler {
             }
             Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
         }
+    }
+
+    /// Opens a guest's console or display for one more viewer.
+    pub(crate) async fn open_console(
+        &self,
+        vm: VmId,
+        port: ConsoleKind,
+    ) -> Result<OpenConsole, CallRejection> {
+        let Ok(permit) = Arc::clone(&self.consoles).try_acquire_owned() else {
+            return Err(CallRejection::Busy);
+        };
+        if port == ConsoleKind::Vnc {
+            let socket = self.open_port(vm, port).await?;
+            return Ok(OpenConsole { socket, history: None, permit });
+        }
+        let socket = self.serial.join(vm, Box::pin(self.open_port(vm, port))).await?;
+        // Reading the log after joining can repeat a few bytes, but loses none.
+        let history = match self.console_tail(vm, SERIAL_HISTORY_BYTES).await {
+            CallResponse::Console(history) => history,
+            _ => Vec::new(),
+        };
+        Ok(OpenConsole { socket, history: Some(history), permit })
     }
 
     async fn open_port(&self, vm: VmId, port: ConsoleKind) -> Result<UnixStream, CallRejection> {

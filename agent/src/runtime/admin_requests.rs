@@ -5,7 +5,7 @@ use novacron_agent_core::site::HeldLease;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::site::register::TakeoverCause;
-use novacron_protocol::vm::{StopMode, TargetState, VmState};
+use novacron_protocol::vm::{ConsoleKind, DisplayKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::local::{LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm};
 use novacron_protocol::wire::site::SitePeer;
@@ -76,6 +76,19 @@ pub(super) fn handle(
         },
         LocalRequest::Console { vm, bytes_max } => match find(core, &vm) {
             Some(vm) => return tail(files.clone(), vm.id, bytes_max, response_tx),
+            None => unknown(core, &vm),
+        },
+        // The requester opens the console, because that takes a call to the hypervisor.
+        LocalRequest::Attach { vm, kind } => match find(core, &vm) {
+            Some(vm)
+                if !matches!(vm.state, VmState::Running | VmState::Paused | VmState::Stopping) =>
+            {
+                refuse(&vm)
+            }
+            Some(vm) if kind == ConsoleKind::Vnc && !vm.has_display => {
+                LocalResponse::Rejected(format!("{} has no display", vm.name))
+            }
+            Some(vm) => LocalResponse::Vms(vec![vm]),
             None => unknown(core, &vm),
         },
         LocalRequest::Site => LocalResponse::Site(site(core, now, host, uplink)),
@@ -218,6 +231,7 @@ fn vms(core: &HostReconciler) -> impl Iterator<Item = LocalVm> {
         target: vm.target,
         overridden: core.local_override(vm.id).is_some(),
         reason: seen.reason,
+        has_display: vm.spec.platform().display == DisplayKind::Vnc,
     })
 }
 

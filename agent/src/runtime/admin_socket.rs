@@ -7,11 +7,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use novacron_protocol::wire::local::{LocalRequest, LocalResponse};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional,
+};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 use super::local_client::LocalClient;
+use crate::control::rpc::OpenConsole;
 use crate::files;
 
 /// File name of the admin socket in the agent's data directory.
@@ -54,11 +57,28 @@ async fn handle_connection(stream: UnixStream, client: &LocalClient) -> io::Resu
     let mut reader = BufReader::new(stream).take(REQUEST_BYTES_MAX);
     let mut line = String::new();
     reader.read_line(&mut line).await?;
+    let mut console = None;
     let response = match serde_json::from_str::<LocalRequest>(&line) {
+        Ok(LocalRequest::Attach { vm, kind }) => match client.attach(vm, kind, ORIGIN).await {
+            Ok((vm, opened)) => {
+                console = Some(opened);
+                LocalResponse::Vms(vec![vm])
+            }
+            Err(reason) => LocalResponse::Rejected(reason),
+        },
         Ok(request) => client.send(request, ORIGIN).await,
         Err(error) => LocalResponse::Rejected(format!("invalid request: {error}")),
     };
     let mut text = serde_json::to_vec(&response).map_err(io::Error::other)?;
     text.push(b'\n');
-    reader.into_inner().write_all(&text).await
+    let mut stream = reader.into_inner();
+    stream.write_all(&text).await?;
+    if let Some(OpenConsole { mut socket, permit, .. }) = console {
+        tokio::spawn(async move {
+            // An error means that the viewer or the guest has disconnected.
+            let _ = copy_bidirectional(&mut stream, &mut socket).await;
+            drop(permit);
+        });
+    }
+    Ok(())
 }

@@ -5,6 +5,7 @@
 
 mod api;
 mod certificate;
+mod console;
 mod files;
 mod server;
 

@@ -13,6 +13,7 @@ mod hardware;
 mod import;
 pub(super) mod inventory;
 pub(crate) mod local;
+mod local_console;
 mod nic;
 mod recover;
 mod rename;
@@ -527,6 +528,19 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
 }
 
 impl VmCommand {
+    /// Runs the command through the agent's admin `socket` if it opens an interactive console.
+    pub(crate) fn run_local_console(
+        &self,
+        invocation: &Invocation,
+        socket: &std::path::Path,
+    ) -> Option<CliResult> {
+        match self {
+            Self::Console(args) => Some(local_console::serial(socket, args.interactive_vm()?)),
+            Self::Vnc { vm, port } => Some(local_console::vnc(invocation, socket, vm, *port)),
+            _ => None,
+        }
+    }
+
     /// Translates the command into local agent requests, or `None` if `--local` does not support
     /// it.
     pub(crate) fn local_requests(&self) -> Option<Vec<LocalRequest>> {

@@ -21,6 +21,8 @@ export interface ConsoleScreen {
 /** Arguments of {@link keepConnected}. */
 export interface ConnectionOptions {
   url: string;
+  /** The WebSocket subprotocols to offer. */
+  protocols?: string[];
   screen: ConsoleScreen;
   /**
    * Runs before each attempt, and throws to postpone it. `guestClosed` tells that the VM ended the
@@ -36,7 +38,13 @@ const RETRY_MS_MIN = 500;
 const RETRY_MS_MAX = 15_000;
 
 /** Connects, and reconnects with exponential backoff until the returned function is called. */
-export function keepConnected({ url, screen, check, onState }: ConnectionOptions): () => void {
+export function keepConnected({
+  url,
+  protocols,
+  screen,
+  check,
+  onState,
+}: ConnectionOptions): () => void {
   let stopped = false;
   let guestClosed = false;
   let delayMs = RETRY_MS_MIN;
@@ -58,7 +66,7 @@ export function keepConnected({ url, screen, check, onState }: ConnectionOptions
       return;
     }
     if (stopped) return;
-    const opening = new WebSocket(url);
+    const opening = new WebSocket(url, protocols);
     opening.binaryType = "arraybuffer";
     let openedAt = Infinity;
     opening.addEventListener("open", () => {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::vm::{StopMode, TargetState, VmState};
+use crate::vm::{ConsoleKind, StopMode, TargetState, VmState};
 use crate::wire::uplink::LocalUplink;
 use crate::{Bounded as _, Millis, Name, VmId};
 
@@ -38,6 +38,11 @@ pub enum LocalRequest {
     Console {
         vm: String,
         bytes_max: u32,
+    },
+    /// Opens an interactive console. After the response, the connection carries the console's bytes.
+    Attach {
+        vm: String,
+        kind: ConsoleKind,
     },
     /// Describes the host's site and uplink.
     Site,
@@ -100,6 +105,9 @@ pub struct LocalVm {
     pub overridden: bool,
     /// Why the VM has not reached its target state. Empty if it has.
     pub reason: String,
+    /// Whether the VM has a VNC display.
+    #[serde(default)]
+    pub has_display: bool,
 }
 
 /// Request body of `POST /vms/{vm}/stop` and `/restart`. An empty body selects the defaults.

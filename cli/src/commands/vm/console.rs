@@ -37,8 +37,13 @@ pub(crate) struct ConsoleArgs {
 }
 
 impl ConsoleArgs {
-    /// Builds the `--local` request for recent console output. The agent's admin socket does not
-    /// support interactive consoles.
+    /// Returns the VM if the user wants an interactive console instead of recent output.
+    pub(super) fn interactive_vm(&self) -> Option<&str> {
+        let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
+        (self.tail.is_none() && is_terminal).then_some(self.vm.as_str())
+    }
+
+    /// Builds the `--local` request for recent console output.
     pub(super) fn local_request(&self) -> LocalRequest {
         let tail = self.tail.unwrap_or(TAIL_DEFAULT);
         let bytes_max = u32::try_from(tail.0).unwrap_or(u32::MAX);
@@ -169,13 +174,13 @@ fn splice(
                 }
             }
         }
-        (local_ready, remote_ready) = wait(&local, socket)?;
+        (local_ready, remote_ready) = wait(&local, &*socket)?;
     }
 }
 
 /// Blocks until the local input or the console WebSocket is readable. Returns whether each is
 /// readable, in that order.
-fn wait(local: &impl AsFd, remote: &ConsoleSocket) -> CliResult<(bool, bool)> {
+pub(super) fn wait(local: &impl AsFd, remote: &impl AsFd) -> CliResult<(bool, bool)> {
     let mut fds = [PollFd::new(local, PollFlags::IN), PollFd::new(remote, PollFlags::IN)];
     match poll(&mut fds, None) {
         Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -187,7 +192,7 @@ fn wait(local: &impl AsFd, remote: &ConsoleSocket) -> CliResult<(bool, bool)> {
 
 /// Unbuffered stdin reader that ends the console session when the user types Ctrl-]
 /// ([`ESCAPE_BYTE`]).
-struct TerminalInput<'a>(io::StdinLock<'a>);
+pub(super) struct TerminalInput<'a>(pub(super) io::StdinLock<'a>);
 
 impl Read for TerminalInput<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -212,12 +217,12 @@ impl AsFd for TerminalInput<'_> {
 }
 
 /// Keeps the terminal in raw mode until dropped.
-struct RawMode {
+pub(super) struct RawMode {
     before: Termios,
 }
 
 impl RawMode {
-    fn begin() -> CliResult<Self> {
+    pub(super) fn begin() -> CliResult<Self> {
         let refuse =
             |error| CliError::new(format!("cannot switch the terminal to raw mode: {error}"));
         let before = tcgetattr(io::stdin()).map_err(refuse)?;

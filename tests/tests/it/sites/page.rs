@@ -54,6 +54,23 @@ impl Visitor {
         Ok(serde_json::from_str(&body)?)
     }
 
+    /// Opens the serial console of `till` briefly, and returns the handshake's response.
+    fn open_console(&self, host: &Host) -> Result<String> {
+        let mut curl = host.space.command("curl", &["-sik", "--noproxy", "*", "-m", "2"])?;
+        for header in [
+            "connection: upgrade",
+            "upgrade: websocket",
+            "sec-websocket-version: 13",
+            "sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==",
+        ] {
+            curl.args(["-H", header]);
+        }
+        curl.arg("-H").arg(format!("sec-websocket-protocol: novacron, {}", self.secret));
+        curl.args(["--interface", self.address]);
+        curl.arg(format!("https://{PAGE}/api/consoles/till/serial"));
+        Ok(String::from_utf8_lossy(&curl.output()?.stdout).into_owned())
+    }
+
     fn await_site(&self, host: &Host, is_expected: impl Fn(&LocalSite) -> bool) -> Result<()> {
         wait::for_true("the page to describe the site", LIMIT, || {
             match self.send(host, &json!("site"))? {
@@ -123,6 +140,10 @@ fn site_page_works_without_the_uplink_and_with_expired_certificates() -> Result<
             )
         })?;
         manager.await_till(survivor, VmState::Running)?;
+        ensure!(former.open_console(survivor)?.starts_with("HTTP/1.1 401"));
+        wait::for_true("the console to open", LIMIT, || {
+            Ok(manager.open_console(survivor)?.starts_with("HTTP/1.1 101"))
+        })?;
         manager.send(survivor, &json!({ "stop": { "vm": "till", "how": { "mode": "force" } } }))?;
         manager.await_till(survivor, VmState::Stopped)?;
         ensure!(site.copies(&site.till)?.is_empty());
@@ -135,7 +156,8 @@ fn site_page_works_without_the_uplink_and_with_expired_certificates() -> Result<
         agent.shift_clock("+0");
         agent.stop(LIMIT)?;
         agent.start()?;
-        for action in [format!("{name} was declared to be off"), "set to running".to_owned()] {
+        let declared = format!("{name} was declared to be off");
+        for action in [declared.as_str(), "was opened", "set to running"] {
             let record = format!("{action} with site credential manager from 127.0.0.1");
             site.await_output("event list", &record)?;
         }
