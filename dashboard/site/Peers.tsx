@@ -20,7 +20,8 @@ function TakeoverDialog({ peer, onClose }: { peer: LocalPeer; onClose: () => voi
     >
       <Notice tone="warn" title={`First check that ${peer.name} is off, or unplug its power`}>
         This host cannot tell a failed host from a broken network cable. If {peer.name} is still
-        running, its VMs will run twice, and what its copies write from now on is set aside.
+        running, its VMs will run twice, what its copies write is set aside, and shared disks can be
+        damaged.
       </Notice>
       <p>
         Unless its disks are shared, a VM restarts from its latest replica or backup, or from its

@@ -2,6 +2,7 @@
 
 import { useState } from "react";
 import { useAction } from "~/api";
+import { usePhoneLayout } from "~/lib/hooks";
 import { Button, ConfirmDialog, Notice, Section, StateBadge, Table, toast } from "~/ui";
 import { hasConsole, type LocalSite, type LocalVm, startVm, stopVm } from "./agent";
 import { ConsoleDialog } from "./ConsoleDialog";
@@ -33,6 +34,7 @@ export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
   const [stopping, setStopping] = useState<LocalVm>();
   const [viewedId, setViewedId] = useState<string>();
   const viewed = vms.find((vm) => vm.id === viewedId);
+  const phone = usePhoneLayout();
   const start = useAction(startVm, {
     onSuccess: (_, vm) => toast(`Asked the host to start ${vm.name}`),
   });
@@ -83,7 +85,7 @@ export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
           },
           { header: "Should be", width: 110, secondary: true, cell: (vm) => vm.target },
           { header: "Note", secondary: true, cell: (vm) => vm.reason },
-          { header: "Actions", width: 200, cell: buttons },
+          { header: "Actions", width: phone ? undefined : 200, cell: buttons },
         ]}
       />
       {stopping && <StopDialog vm={stopping} onClose={() => setStopping(undefined)} />}
