@@ -332,8 +332,6 @@ pub async fn run_with(
     let ended = tokio::select! {
         ended = agent.run_loop(&uplink, inputs_rx, links_rx, messages_rx) => ended,
         ended = stop => ended,
-        () = admin_socket::serve(admin_socket, inputs_tx.clone()) => Ok(()),
-        () = stop => Ok(()),
         () = admin_socket::serve(admin_socket, local_client) => Ok(()),
         () = systemd::feed_watchdog(alive) => Ok(()),
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),

@@ -289,7 +289,7 @@ impl SiteMember {
                 self.next_step = Duration::ZERO;
             }
             (VoterId::Host(_), SiteMessage::Decided(record)) if is_ours(&record) => {
-                self.learn(&record)
+                self.learn(&record);
             }
             _ => return false,
         }

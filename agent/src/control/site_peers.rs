@@ -112,7 +112,7 @@ impl SitePeers {
             };
             // A host of another site has no link, and must not fill the queue.
             let heard = |link: &mut PeerLink| {
-                (link.heard, link.waiting_since) = (Some(session.clone()), None)
+                (link.heard, link.waiting_since) = (Some(session.clone()), None);
             };
             if self.links.lock().get_mut(&from).map(heard).is_none() {
                 tracing::debug!(host = %from, "refused a message from a host outside this site");

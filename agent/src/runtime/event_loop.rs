@@ -233,7 +233,7 @@ impl Agent {
             match outgoing {
                 (VoterId::Host(peer), message) => self.site_peers.send(peer, &message),
                 (VoterId::Witness, SiteMessage::Propose(it)) => {
-                    self.reporter.send_proposal(uplink, it)
+                    self.reporter.send_proposal(uplink, it);
                 }
                 (VoterId::Witness, _) => {}
             }

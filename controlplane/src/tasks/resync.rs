@@ -156,7 +156,8 @@ impl HostResyncer {
         }
         if self.cluster.state().host(host).is_none() {
             let site = desired.site.as_ref().and_then(|site| site.name.parse().ok());
-            self.propose(HostCommand::Adopt { host, inventory, site }.into()).await?;
+            self.propose(HostCommand::Adopt { host, inventory: Box::new(inventory), site }.into())
+                .await?;
         }
         let mut held = std::mem::take(&mut desired.pools);
         for pool in &mut held {

@@ -276,7 +276,7 @@ impl Machine {
                     .handle_desired(now, set.decode().expect("the leader encoded a valid set")),
             ),
             ToAgent::Acknowledged { sent, stored } => {
-                agent.core.handle_acknowledged(now, sent.into(), stored)
+                agent.core.handle_acknowledged(now, sent.into(), stored);
             }
             ToAgent::Vote { installation, register } => {
                 agent.core.handle_site_message(
@@ -342,7 +342,7 @@ impl Machine {
             match (outgoing, leader) {
                 ((VoterId::Host(peer), message), _) => turn.to_peers.push((peer, message)),
                 ((_, SiteMessage::Propose(it)), Some(leader)) => {
-                    turn.messages.push((leader, FromAgent::Propose(it)))
+                    turn.messages.push((leader, FromAgent::Propose(it)));
                 }
                 _ => {}
             }

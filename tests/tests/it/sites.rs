@@ -1,7 +1,7 @@
 //! A shop behind NAT keeps its HA VMs running, and fails over, with and without its uplink.
 
-mod power;
 mod page;
+mod power;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -254,7 +254,7 @@ fn three_hosts_fail_over_without_their_uplink() -> Result<()> {
 fn take_over_by_mistake(site: &mut TestSite) -> Result<()> {
     // With two hosts, each runs on alone once the uplink is gone.
     let (fleet, owner) = (site.lab.fleet(), site.await_host(&site.till)?);
-    let standby = fleet.vm("till")?.standby.context("the VM has no standby host")?.name;
+    let standby = fleet.vm("till")?.standby.context("the VM has no standby host")?;
     let standby = site
         .lab
         .hosts

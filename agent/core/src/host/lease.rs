@@ -207,7 +207,7 @@ impl HostReconciler {
                 takeovers[&vm.id].takeover.is_some_and(|(_, it)| it != TakeoverCause::Vote);
             match (before, vm.target) {
                 (Some((_, phase)), TargetState::Absent) if phase.is_up() && is_by_hand => {
-                    ran_twice.push(vm)
+                    ran_twice.push(vm);
                 }
                 (None, _) => self.start_sequence.extend([vm]),
                 _ => {}

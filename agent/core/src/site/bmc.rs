@@ -117,6 +117,9 @@ mod tests {
             has_bmc,
             peers: vec![peer],
             others: [].into(),
+            rejoined: [].into(),
+            removed: [].into(),
+            credentials: Vec::new(),
         }
     }
 

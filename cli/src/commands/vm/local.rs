@@ -45,7 +45,7 @@ pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalReque
             invocation.output.print(&value["site"], site(invocation, &found))
         }
         (value, LocalResponse::TakenOver(vms)) => {
-            let names = Vec::from_iter(vms.iter().map(|name| name.as_str()));
+            let names = Vec::from_iter(vms.iter().map(Name::as_str));
             let text = match names.is_empty() {
                 true => {
                     "this host no longer waits for that one, and could take over none of its VMs\n"

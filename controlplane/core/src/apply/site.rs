@@ -61,7 +61,7 @@ impl Transaction<'_> {
             SiteCommand::SetVoters { site, voters } => self.set_voters(site, voters),
             SiteCommand::Vote { host, proposal } => self.vote(*host, proposal)?,
             SiteCommand::Report { host, status, events } => {
-                self.record_lease(*host, status, events)?
+                self.record_lease(*host, status, events)?;
             }
             SiteCommand::LearnTakeovers { host, takeovers } => {
                 takeovers.iter().for_each(|takeover| self.learn_takeover(*host, takeover));

@@ -50,7 +50,7 @@ pub enum HostCommand {
     /// `site` is the one in the host's desired state.
     Adopt {
         host: HostId,
-        inventory: HostInventory,
+        inventory: Box<HostInventory>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         site: Option<Name>,
     },
@@ -118,9 +118,10 @@ impl HostCommand {
             Self::ResyncVms { held, .. } => {
                 held.iter().map(|(vm, _)| vm.spec.version()).fold(Version::FIRST, Version::max)
             }
-            Self::SetCredentials { .. } | Self::DrainAcrossSites { .. } | Self::SetBmc { .. } | Self::RequestPower { .. } => {
-                Version::FEDERATION
-            }
+            Self::SetCredentials { .. }
+            | Self::DrainAcrossSites { .. }
+            | Self::SetBmc { .. }
+            | Self::RequestPower { .. } => Version::FEDERATION,
             Self::SetInventory { .. }
             | Self::SetConnectivity { .. }
             | Self::Cordon { .. }

@@ -192,7 +192,7 @@ impl SiteController {
         for (vm, ownership, is_own) in own.chain(decided.map(|(vm, it)| (*vm, *it, false))) {
             match state.takeover_news(host, vm, &ownership) {
                 Some(TakeoverNews::Newer) => {
-                    self.losing.extend(state.vm(vm).and_then(|it| it.status.host))
+                    self.losing.extend(state.vm(vm).and_then(|it| it.status.host));
                 }
                 // A record keeps its claims long after they were followed.
                 Some(TakeoverNews::Overtaken) if is_own => {}

@@ -398,7 +398,9 @@ fn host_that_was_removed_after_the_backup_can_be_removed_again_before_it_gets_an
     let inventory = after.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
     after.apply(Command::delete::<HostSpec>(host(1), None)).unwrap();
     after.apply(ClusterCommand::AcceptRestore { force: false }).unwrap();
-    after.apply(HostCommand::Adopt { host: host(1), inventory, site: None }).unwrap_err();
+    after
+        .apply(HostCommand::Adopt { host: host(1), inventory: Box::new(inventory), site: None })
+        .unwrap_err();
 }
 
 #[test]
@@ -410,7 +412,11 @@ fn host_that_joined_after_the_backup_reregisters_unless_removed() {
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     let held = lab.state.desired_set(host(1)).unwrap();
     let inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
-    let adopt = Command::Host(HostCommand::Adopt { host: host(1), inventory, site: None });
+    let adopt = Command::Host(HostCommand::Adopt {
+        host: host(1),
+        inventory: Box::new(inventory),
+        site: None,
+    });
     assert!(lab.apply(adopt.clone()).is_err(), "only after a restore");
     let mut lab = restored(&backup);
     lab.apply(adopt.clone()).unwrap();

@@ -206,7 +206,7 @@ impl LeaderTerm {
         for (from, holder, write) in std::mem::take(&mut self.votes) {
             match write.poll() {
                 DriverResponse::Ready(Ok(_)) => {
-                    answers.push((from, witness::answer(&states.borrow(), holder)))
+                    answers.push((from, witness::answer(&states.borrow(), holder)));
                 }
                 DriverResponse::Ready(Err(_)) => {}
                 write => self.votes.push((from, holder, write)),

@@ -129,7 +129,7 @@ impl SiteWorld {
             {
                 return unsettled(format!(
                     "{host} has not recovered: {:?}",
-                    machine.core().map(|it| it.site_report())
+                    machine.core().map(novacron_agent_core::HostReconciler::site_report)
                 ));
             }
         }

@@ -231,7 +231,7 @@ impl SiteWorld {
             let host = known.meta.id;
             match (wants(SiteFault::Cordoned { host: self.node_of(host) }), &known.spec.cordon) {
                 (true, None) => {
-                    _ = self.apply(HostCommand::Cordon { host, reason: "work".to_owned() })
+                    _ = self.apply(HostCommand::Cordon { host, reason: "work".to_owned() });
                 }
                 (false, Some(_)) => _ = self.apply(HostCommand::Uncordon { host }),
                 _ => {}

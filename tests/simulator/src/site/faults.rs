@@ -31,10 +31,10 @@ impl SiteWorld {
                 self.hosts[host].must_rejoin = true;
             }
             FaultKind::Blackout(_) | FaultKind::Site(SiteFault::LeaderChanges) => {
-                self.stop_leader()
+                self.stop_leader();
             }
             FaultKind::ClusterRestored => {
-                _ = self.control.backups.insert(index, self.control.state.clone())
+                _ = self.control.backups.insert(index, self.control.state.clone());
             }
             FaultKind::Site(SiteFault::AgentRestarts { host }) => {
                 if let Some((core, _)) = self.hosts[host].machine.parts() {

@@ -54,7 +54,7 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let outcome = self.drain_host(id, reason, parallel, operation)?;
         self.update_host(id, |status| {
-            status.drain.iter_mut().for_each(|it| it.across_sites = true)
+            status.drain.iter_mut().for_each(|it| it.across_sites = true);
         });
         Ok(outcome)
     }

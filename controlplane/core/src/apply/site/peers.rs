@@ -18,6 +18,7 @@ use crate::resources::host::{Host, HostKey, HostSpec};
 use crate::resources::scheduling::reserve::FailoverReserve;
 use crate::resources::site::SiteLedger;
 use crate::resources::site_credential::SiteCredentialSpec;
+use crate::resources::vm::Vm;
 use crate::state::State;
 use crate::store::{ObjectChange, Store};
 
@@ -98,7 +99,7 @@ impl Transaction<'_> {
         let (id, name) = (host.meta.id, host.site_name());
         let voters = self.sites.voters.get(name).filter(|_| host.is_in_site(name))?;
         let own = self.vms_on(id).filter(|vm| vm.status.host == Some(id));
-        let partners = own.filter_map(|vm| vm.standby_host());
+        let partners = own.filter_map(Vm::standby_host);
         let partners = partners.chain(self.standby_vms(id).filter_map(|vm| vm.status.host));
         // A former voter is needed until the host has replaced it.
         let mut ids =
@@ -130,7 +131,6 @@ impl Transaction<'_> {
             BTreeSet::from_iter(others.filter(|other| *other != id && !ids.contains(other)));
         let rejoined =
             others.iter().filter_map(|other| Some((*other, *self.rejoined.get(other)?))).collect();
-        let SiteSpec { failover, time_zone, link_caps, .. } = self.site_settings(name);
         let SiteSpec { failover, time_zone, link_caps, ups, .. } = self.site_settings(name);
         Some(DesiredSite {
             name: name.to_owned(),

@@ -12,6 +12,7 @@ use crate::apply::transaction::Transaction;
 use crate::command::ReportedTakeover;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::host::Host;
 use crate::resources::operation::OperationStatus;
 use crate::resources::vm::Vm;
 use crate::resources::vm::replica::Replica;
@@ -45,7 +46,7 @@ impl Transaction<'_> {
         self.keep_old_copy(former, DesiredVm { epoch, ..before.desired() });
         if has_moved && before.spec.replicate.is_some() {
             // The new host has been replicating to the former one, if that is up.
-            let address = self.host(former).and_then(|it| it.address()).filter(|_| is_former_up);
+            let address = self.host(former).and_then(Host::address).filter(|_| is_former_up);
             let replica = address.map(|address| Replica::new(former, address, before.disk_usage()));
             self.change_replicas(id, |replicas| {
                 replicas.remove(former);
@@ -142,8 +143,7 @@ impl Transaction<'_> {
         let host = ownership.host;
         // The host gets no secret of a VM that is not its own.
         let known = self.vm(id).or_else(|| self.deleted_vm(id)).filter(|vm| {
-            vm.status.has_been_on(host)
-                || self.site_of(vm) == self.host(host).map(|it| it.site_name())
+            vm.status.has_been_on(host) || self.site_of(vm) == self.host(host).map(Host::site_name)
         });
         let unknown = || {
             let spec = VmSpec::new(VcpuCount(1), ByteCount::mib(64), None);

@@ -133,7 +133,9 @@ samples!(commands: Command {
     }),
     "adopt-host": Command::Host(HostCommand::Adopt { .. }) => Command::Host(HostCommand::Adopt {
         host: host(1),
-        inventory: inventory(), site: None }),
+        inventory: Box::new(inventory()),
+        site: None,
+    }),
     "resync-vms": Command::Host(HostCommand::ResyncVms { .. }) => Command::Host(HostCommand::ResyncVms {
         host: host(1),
         held: vec![(held_vm(), VmState::Running)],

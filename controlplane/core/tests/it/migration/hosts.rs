@@ -124,7 +124,7 @@ impl Hosts {
                     self.machines[at].agent.handle_site_message(now, to, vote);
                 }
                 (_, message) => {
-                    _ = self.machines[1 - at].agent.handle_site_message(now, from, message)
+                    _ = self.machines[1 - at].agent.handle_site_message(now, from, message);
                 }
             }
         }
