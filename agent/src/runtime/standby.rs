@@ -123,7 +123,7 @@ async fn download(
                 }
                 watched::publish(&present_tx, present.clone());
             }
-            std::future::pending().await;
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             () = fetch => {}
