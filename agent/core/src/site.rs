@@ -111,6 +111,8 @@ pub(crate) struct SiteMember {
     /// The generation of the desired set that the peers require of this host.
     fence: Generation,
     is_confirmed: bool,
+    /// Whether the peer is known to wait for this host after a boot. See the module `bmc`.
+    is_awaited: bool,
     /// When this process learned of [`SiteNotes::has_unverified_vms`].
     unverified_since: Duration,
     is_fencer_running: bool,
@@ -156,6 +158,7 @@ impl SiteMember {
             heard_at: BTreeMap::new(),
             fence: Generation(0),
             is_confirmed: options.inherited.is_confirmed,
+            is_awaited: false,
             unverified_since: now,
             is_fencer_running: true,
             stopping: None,
@@ -432,7 +435,8 @@ impl SiteMember {
         }
         self.is_dirty |= self.notes.declared_off.remove(&peer);
         let known = self.consensus.record(peer);
-        let needs_record = known.is_none_or(|known| known.version < request.version);
+        let needs_record = known.is_none_or(|known| known.version < request.version)
+            || self.would_not_await(site, peer);
         if let Some(newer) = known.filter(|known| known.version > request.version) {
             let decided = SiteMessage::Decided(newer.clone().into());
             self.send_when_stored(VoterId::Host(peer), decided);
@@ -469,6 +473,7 @@ impl SiteMember {
         if reply.request.run != self.options.run || sent > now {
             return false;
         }
+        self.note_awaited(&reply);
         // Only the fencer can enforce a lease while the agent hangs.
         let is_granted = reply.is_granted && self.is_fencer_running;
         if is_granted {
@@ -602,6 +607,9 @@ impl SiteMember {
         self.is_dirty |= before != after;
         if before.map(|it| it.0) != after.map(|it| it.0) {
             self.retry_at.remove(&host);
+            if host == self.options.host {
+                self.review_awaited();
+            }
             self.next_step = Duration::ZERO;
             self.merge(self.consensus.record(host).map(|it| it.vms.clone()).unwrap_or_default());
         }

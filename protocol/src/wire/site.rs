@@ -141,6 +141,11 @@ pub struct SitePeer {
 }
 
 impl DesiredSite {
+    /// Returns the other host of a site of two.
+    pub fn only_peer(&self) -> Option<&SitePeer> {
+        self.peers.first().filter(|_| self.peers.len() == 1 && self.others.is_empty())
+    }
+
     pub fn peer(&self, id: HostId) -> Option<&SitePeer> {
         self.peers.binary_search_by_key(&id, |peer| peer.id).ok().map(|at| &self.peers[at])
     }

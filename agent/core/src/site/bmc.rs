@@ -1,17 +1,20 @@
 //! Takeovers on the word of a BMC, from a peer whose lease cannot be revoked.
 //!
 //! "Off" holds for one instant between the question and the answer, and the peer may boot right after
-//! it. Two rules make the takeover safe anyway:
+//! it. These rules make the takeover safe anyway:
 //!
 //! - A host with a BMC starts no HA VM after a boot until its standby host has answered, has lost its
 //!   lease, or is confirmed down (see `confirm`). That answer tells of any takeover.
+//! - The standby host must know that the peer would wait for it. It does once the peer has granted its
+//!   current lease, and until it restarts or that lease is revoked.
 //! - An answer of the BMC is dropped if the peer was heard after the question.
+//! - The site has no third host, to which the VMs could have moved unnoticed.
 
 use std::time::Duration;
 
 use novacron_protocol::power::BmcAccess;
 use novacron_protocol::site::register::{TakeoverCause, VoterId};
-use novacron_protocol::wire::site::{DesiredSite, SitePeer};
+use novacron_protocol::wire::site::{DesiredSite, RenewalReply, SitePeer};
 use novacron_protocol::{HostId, VmId};
 
 use super::SiteMember;
@@ -20,7 +23,8 @@ impl SiteMember {
     /// Lists the peers from which this host would take VMs over if they were off, with their BMCs.
     pub(crate) fn bmcs_to_ask(&self, now: Duration) -> Vec<(HostId, BmcAccess)> {
         let Some(site) = self.assigned.site.as_deref() else { return Vec::new() };
-        let bmcs = site.peers.iter().filter_map(|peer| Some((peer, peer.bmc.as_deref()?)));
+        let bmcs =
+            site.only_peer().into_iter().filter_map(|peer| Some((peer, peer.bmc.as_deref()?)));
         let wanted = bmcs.filter(|(peer, _)| self.depends_on_bmc(now, site, peer));
         wanted.map(|(peer, bmc)| (peer.id, bmc.clone())).collect()
     }
@@ -41,16 +45,32 @@ impl SiteMember {
         self.take_over(now, peer, TakeoverCause::Bmc).unwrap_or_default()
     }
 
+    /// Whether this host has a BMC, and by its journal would not wait for `peer` after a boot.
+    pub(super) fn would_not_await(&self, site: &DesiredSite, peer: HostId) -> bool {
+        let is_revoked = self.stored.registers.get(&peer).is_some_and(|it| !it.record.is_active());
+        site.has_bmc && (is_revoked || self.stored.notes.declared_off.contains(&peer))
+    }
+
+    /// Notes whether `reply` shows that its sender has this host's current lease on record.
+    pub(super) fn note_awaited(&mut self, reply: &RenewalReply) {
+        let own = self.consensus.record(self.options.host);
+        let is_current =
+            own.is_some_and(|it| it.is_active() && it.version == reply.request.version);
+        self.is_awaited |= is_current && reply.is_granted && !reply.needs_record;
+    }
+
+    /// Follows a new record of this host. One that starts anew may hide a revocation.
+    pub(super) fn review_awaited(&mut self) {
+        let own = self.consensus.record(self.options.host);
+        self.is_awaited &= own.is_some_and(|it| it.is_active() && it.version.term > 0);
+    }
+
     fn depends_on_bmc(&self, now: Duration, site: &DesiredSite, peer: &SitePeer) -> bool {
         let records = self.consensus.record(self.options.host).zip(self.consensus.record(peer.id));
         let Some((own, record)) = records else { return false };
-        let (lease, grace) = (site.timers.lease, site.timers.startup_grace);
-        // After a power cut, a BMC answers long before its host is switched on.
-        let silent_from = match self.heard_at.get(&peer.id) {
-            Some(at) => *at + Duration::from(lease),
-            None => self.started_at + Duration::from(lease.max(grace)),
-        };
-        now >= silent_from
+        let lease = Duration::from(site.timers.lease);
+        self.heard_at.get(&peer.id).is_some_and(|at| now >= *at + lease)
+            && self.is_awaited
             && record.voters.len() == 1
             && !self.assigned.disarmed
             // A host that has just booted does not know what the peer has taken from it.
@@ -159,16 +179,29 @@ mod tests {
         member
     }
 
+    fn own_record(member: &SiteMember) -> LeaseRecord {
+        member.consensus.record(host(1)).unwrap().clone()
+    }
+
+    /// Has host 2 grant the current lease of host 1.
     fn hear_peer(member: &mut SiteMember, now: Duration) {
-        let version = RecordVersion::default();
-        let probe = Renewal { run: 1, sent: Millis::ZERO, version, is_probe: true };
-        assert!(member.handle_message(now, VoterId::Host(host(2)), SiteMessage::Renew(probe)));
+        let version = own_record(member).version;
+        let reply = RenewalReply {
+            request: Renewal { run: 1, sent: now.into(), version, is_probe: false },
+            installation: 1,
+            is_granted: true,
+            needs_record: false,
+            is_leaving: false,
+            fence: Generation(0),
+            takeovers: Vec::new(),
+        };
+        assert!(member.handle_message(now, VoterId::Host(host(2)), SiteMessage::Renewed(reply)));
     }
 
     #[test]
     fn silent_peer_that_is_off_is_taken_over_once() {
         let mut member = booted(&[2], false, true);
-        assert!(member.bmcs_to_ask(at(119)).is_empty(), "the peer may still be switched on");
+        assert!(member.bmcs_to_ask(at(199)).is_empty(), "the peer may have given this host up");
         hear_peer(&mut member, at(200));
         assert!(member.bmcs_to_ask(at(204)).is_empty());
         assert_eq!(member.bmcs_to_ask(at(205)).len(), 1);
@@ -186,9 +219,32 @@ mod tests {
 
     #[test]
     fn lease_that_can_be_revoked_is_left_to_its_voters() {
-        assert!(
-            booted(&[1, 2, 3], false, true).handle_peer_off(at(201), host(2), at(200)).is_empty()
-        );
+        let mut member = booted(&[1, 2, 3], false, true);
+        hear_peer(&mut member, at(100));
+        assert!(member.handle_peer_off(at(201), host(2), at(200)).is_empty());
+    }
+
+    #[test]
+    fn host_that_lost_its_lease_asks_no_bmc_until_the_peer_knows_of_the_new_one() {
+        let mut member = booted(&[2], false, true);
+        hear_peer(&mut member, at(100));
+        for status in [LeaseStatus::Revoked, LeaseStatus::Active] {
+            let record = LeaseRecord { status, ..own_record(&member).successor() };
+            member.learn(&record);
+        }
+        assert!(member.may_start(at(200)) && member.bmcs_to_ask(at(200)).is_empty());
+        hear_peer(&mut member, at(200));
+        assert_eq!(member.bmcs_to_ask(at(205)).len(), 1);
+    }
+
+    #[test]
+    fn no_bmc_is_asked_in_a_site_with_a_third_host() {
+        let mut member = booted(&[2], false, true);
+        hear_peer(&mut member, at(100));
+        let site = Some(Box::new(DesiredSite { others: [host(3)].into(), ..site(true) }));
+        let set = DesiredSet { site, standby: vec![desired_vm(2)], ..DesiredSet::default() };
+        member.handle_assigned(Arc::new(set));
+        assert!(member.bmcs_to_ask(at(200)).is_empty());
     }
 
     #[test]
@@ -198,7 +254,6 @@ mod tests {
             member.handle_acknowledged(at(200), EventNumber::default());
             member.step(at(200));
             assert_eq!(member.may_start(at(200)), !has_bmc);
-            assert_eq!(member.bmcs_to_ask(at(200)).is_empty(), has_bmc);
         }
     }
 }

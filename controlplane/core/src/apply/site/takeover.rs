@@ -54,7 +54,10 @@ impl Transaction<'_> {
             });
         }
         // No lease record shows such a takeover, so the former host's peers must hold it off.
-        if cause != TakeoverCause::Vote && !is_former_up {
+        // A host that was off counts as connected until the leader notices its silence.
+        let may_be_off = cause == TakeoverCause::Bmc
+            && self.host(host).is_some_and(|it| it.status.lease.unreachable.contains(&former));
+        if cause != TakeoverCause::Vote && (may_be_off || !is_former_up) {
             self.update_host(former, |status| status.fence = status.generation);
         }
         let (to, from) = (self.host_name(Some(host)), self.host_name(Some(former)));
