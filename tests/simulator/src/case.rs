@@ -81,6 +81,10 @@ impl TestCase {
         if limits.scenario == Scenario::Data && is_targeted(seed) {
             faults::add_missed_failovers(&mut faults, &mut rng, WARM_UP..PLANNED, hosts);
         }
+        if limits.scenario == Scenario::Site && has_bmcs_and_ups(seed) {
+            let span = faults::site::WARM_UP..PLANNED;
+            faults::site::add_power_faults(&mut faults, &mut rng, span, hosts);
+        }
         let has_shared_pool =
             seed % 5 == 4 && matches!(limits.scenario, Scenario::Cluster | Scenario::Federation);
         for fault in faults.iter_mut().filter(|it| has_shared_pool && it.number.is_multiple_of(2)) {
@@ -127,6 +131,11 @@ impl TestCase {
         !self.seed.is_multiple_of(2)
     }
 
+    /// Whether the site scenario's hosts have BMCs and a UPS.
+    pub fn has_bmcs_and_ups(&self) -> bool {
+        has_bmcs_and_ups(self.seed)
+    }
+
     /// This test case with a different duration.
     #[must_use]
     pub fn with_length(&self, length: Duration) -> Self {
@@ -157,6 +166,10 @@ impl TestCase {
 /// Whether the data scenario sets up coincidences that independent faults and requests rarely reach.
 pub(crate) fn is_targeted(seed: u64) -> bool {
     seed % 4 == 1
+}
+
+fn has_bmcs_and_ups(seed: u64) -> bool {
+    seed % 3 == 1
 }
 
 impl fmt::Display for TestCase {

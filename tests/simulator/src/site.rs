@@ -7,17 +7,19 @@
 mod checks;
 mod control;
 mod faults;
+mod power;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use novacron_agent_core::VmTask;
+use novacron_agent_core::{HostReconciler, VmTask};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::wire::site::SiteMessage;
 use novacron_protocol::{Generation, HostId};
 
 use self::checks::Availability;
 use self::control::ControlPlane;
+use self::power::PowerWatch;
 use crate::bootstrap::host_id;
 use crate::case::TestCase;
 use crate::checks::{HostChecks, Violation};
@@ -62,6 +64,7 @@ struct SiteHost {
     must_rejoin: bool,
     /// When an agent that is stopping in order exits at the latest.
     exits_at: Option<Duration>,
+    power: PowerWatch,
 }
 
 /// The connection between an agent and the leader. Each message has its time of arrival.
@@ -100,6 +103,7 @@ impl SiteWorld {
                 session: None,
                 must_rejoin: false,
                 exits_at: None,
+                power: PowerWatch::default(),
             }
         };
         let hosts = (0..case.hosts).map(host).collect();
@@ -186,6 +190,7 @@ impl SiteWorld {
                 self.turn(node)?;
             }
             self.start_or_stop_agent(node)?;
+            self.step_power(node)?;
         }
         self.step_control()?;
         self.check_availability()
@@ -261,6 +266,7 @@ impl SiteWorld {
         for (takes, work) in turn.started {
             if let AgentWork::Task { vm, task: VmTask::Shutdown | VmTask::Destroy } = &work
                 && !machine.may_halt(now, *vm)
+                && !machine.core().is_some_and(HostReconciler::is_shutting_down)
             {
                 self.checks.observe_halt(node, *vm)?;
             }

@@ -92,6 +92,28 @@ fn two_hosts_without_an_uplink_fail_over_only_by_hand() {
     assert!(run_site(0, 2, &[faults[0], faults[1], by_hand]) > 0);
 }
 
+/// A seed whose site has BMCs and a UPS.
+const WITH_BMCS: u64 = 1;
+
+#[test]
+fn two_hosts_without_an_uplink_fail_over_if_the_bmc_says_off() {
+    let off = |until| (58, until, FaultKind::HostPowerCut { host: 0 });
+    assert!(run_site(WITH_BMCS, 2, &[(45, 100, NO_UPLINK), off(100)]) > 0);
+    // The host boots about when its BMC answers, and meets its peer only much later.
+    let cut = |from, to| (59, 100, FaultKind::Site(SiteFault::LinkCut { from, to }));
+    for until in [65, 68, 75] {
+        run_site(WITH_BMCS, 2, &[(45, 100, NO_UPLINK), off(until), cut(0, 1), cut(1, 0)]);
+    }
+}
+
+#[test]
+fn shutdown_on_battery_moves_no_vm() {
+    let outage = (45, 100, FaultKind::Site(SiteFault::OnBattery));
+    for hosts in [2, 3] {
+        assert_eq!(run_site(WITH_BMCS, hosts, &[outage]), 0);
+    }
+}
+
 #[test]
 fn restarting_an_agent_moves_no_vm() {
     for hosts in [2, 3] {

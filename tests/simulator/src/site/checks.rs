@@ -17,6 +17,10 @@ use crate::env::faults::site::{SiteFault, VMS};
 const RECOVERY: Duration = Duration::from_secs(30);
 /// The longest time from a fault until a standby host runs the VMs: a lease, the votes and a start.
 const TAKEOVER_MAX: Duration = Duration::from_secs(15);
+/// The same on the word of a BMC, whose first answer may be late or lost.
+const BMC_TAKEOVER_MAX: Duration = Duration::from_secs(40);
+/// Time without the uplink after which two hosts have agreed to run on without their witness.
+const AGREEMENT_MAX: Duration = Duration::from_secs(10);
 
 /// The faults since the site was last in its normal state.
 #[derive(Debug, Default)]
@@ -32,6 +36,10 @@ pub(super) struct Availability {
     /// When a host first lost a voter that others still reach. It may then run on without voters, and
     /// no majority can tell whether it has died since.
     split_at: Option<Duration>,
+    /// When the whole site lost the control plane.
+    offline_since: Option<Duration>,
+    /// The host that was switched off well after that, if the site has had no other fault.
+    off_host: Option<usize>,
 }
 
 impl Availability {
@@ -50,6 +58,17 @@ impl Availability {
                 | FaultKind::AgentStops { .. }
                 | FaultKind::Site(SiteFault::AgentHangs { .. } | SiteFault::LinkCut { .. })
         );
+        let has_agreed = self.offline_since.is_some_and(|at| now >= at + AGREEMENT_MAX);
+        match fault {
+            FaultKind::Blackout(_) | FaultKind::Site(SiteFault::UplinkCut { host: None }) => {
+                self.offline_since.get_or_insert(now);
+            }
+            FaultKind::HostPowerCut { host } if self.is_site_intact && has_agreed => {
+                self.off_host = Some(host);
+            }
+            _ if is_remote => {}
+            _ => self.off_host = None,
+        }
         self.changed_at = now;
         self.is_site_intact &= is_remote;
         self.is_degrading &= (is_remote || is_outright) && self.split_at.is_none_or(|at| at == now);
@@ -70,7 +89,7 @@ impl Availability {
 
 impl SiteWorld {
     /// Checks that no fault beyond the site stops a VM, and that a VM runs whenever a majority of the
-    /// voters is together with its host or its standby host.
+    /// voters is together with its host or its standby host, or a BMC can stand in for the witness.
     pub(super) fn check_availability(&mut self) -> Result<(), Violation> {
         let (quiet_for, state) = (self.now - self.availability.changed_at, &self.control.state);
         if self.active.is_empty() && quiet_for >= RECOVERY && self.check_settled().is_ok() {
@@ -85,6 +104,7 @@ impl SiteWorld {
             self.availability.places = (1..VMS).map(vm_id).filter_map(place).collect();
             (self.availability.is_site_intact, self.availability.is_degrading) = (true, true);
             self.availability.split_at = None;
+            (self.availability.offline_since, self.availability.off_host) = (None, None);
         }
         let Availability { places, is_site_intact, is_degrading, .. } = &self.availability;
         for &(vm, host, standby) in places.iter().filter(|(vm, ..)| !self.is_running(*vm)) {
@@ -99,6 +119,17 @@ impl SiteWorld {
             {
                 let detail =
                     format!("{vm} of h{} does not run, although there is a majority", host + 1);
+                return Err(Invariant::LostHostsAreReplaced.violated(detail));
+            }
+            if *is_degrading
+                && quiet_for >= BMC_TAKEOVER_MAX
+                && self.case.has_bmcs_and_ups()
+                && self.hosts.len() == 2
+                && standby.is_some()
+                && self.availability.off_host == Some(host)
+            {
+                let detail =
+                    format!("{vm} does not run, although the BMC of h{} says off", host + 1);
                 return Err(Invariant::LostHostsAreReplaced.violated(detail));
             }
         }

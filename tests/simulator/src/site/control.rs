@@ -23,7 +23,7 @@ use novacron_protocol::{
 };
 use uuid::Uuid;
 
-use super::{Session, SiteWorld};
+use super::{Session, SiteWorld, power};
 use crate::case::TestCase;
 use crate::checks::Violation;
 use crate::env::clock::Clock;
@@ -63,10 +63,14 @@ impl ControlPlane {
             FailoverTimers { startup_grace: Millis(10_000), ..FailoverTimers::default() };
         let (id, name) =
             (ObjectId::from_uuid(Uuid::from_u128(1)), "a".parse().expect("the name is valid"));
-        let site = Manifest::new(id, name, SiteSpec { failover, ..SiteSpec::default() });
-        for command in
-            [ClusterCommand::Upgrade { to: SUPPORTED.newest }.into(), Command::create(site)]
-        {
+        let ups = case.has_bmcs_and_ups().then(power::ups);
+        let site = Manifest::new(id, name, SiteSpec { failover, ups, ..SiteSpec::default() });
+        let mut commands: Vec<Command> =
+            vec![ClusterCommand::Upgrade { to: SUPPORTED.newest }.into(), Command::create(site)];
+        if case.has_bmcs_and_ups() {
+            commands.extend((0..case.hosts).map(power::set_bmc));
+        }
+        for command in commands {
             let envelope = Envelope::system(Clock::new().timestamp(Duration::ZERO), command);
             state.apply(state.applied().next(), &envelope).expect("bootstrap commands are valid");
         }

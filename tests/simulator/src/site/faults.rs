@@ -94,7 +94,7 @@ impl SiteWorld {
         if it.exits_at.is_some_and(|at| at <= self.now || is_ready()) {
             it.machine.stop();
             (it.session, it.exits_at) = (None, None);
-        } else if it.machine.can_start() && !is_out && self.rng.chance(300) {
+        } else if it.machine.can_start() && !is_out && !it.power.is_halted && self.rng.chance(300) {
             it.machine.start(now, it.clock.timestamp(self.now));
             self.trace_log.record(self.now, || format!("h{}: the agent starts", host + 1));
             self.turn(host)?;

@@ -51,6 +51,8 @@ pub enum SiteFault {
     VmMigrates {
         vm: usize,
     },
+    /// The site's UPS is on battery. A host that has shut down boots when this ends.
+    OnBattery,
     /// A person tells `host` that `peer` is off.
     TakenOverByHand {
         host: usize,
@@ -81,6 +83,48 @@ pub fn plan(rng: &mut SimRng, span: Range<Duration>, hosts: usize) -> Vec<Fault>
         }
     }
     faults
+}
+
+/// Adds outages of the mains, and hosts that are switched off while the uplink is down. Many of those
+/// boot about when their BMC answers, and some then do not hear their peer.
+pub fn add_power_faults(
+    faults: &mut Vec<Fault>,
+    rng: &mut SimRng,
+    span: Range<Duration>,
+    hosts: usize,
+) {
+    let seconds = |rng: &mut SimRng, range: Range<u64>| {
+        rng.duration(Duration::from_secs(range.start)..Duration::from_secs(range.end))
+    };
+    let mut add = |at: Duration, until: Duration, kind: FaultKind| {
+        let number = faults.len();
+        faults.push(Fault { number, at, until, kind });
+    };
+    let mut at = span.start + seconds(rng, 0..60);
+    while at < span.end {
+        let (host, off_at) = (rng.index(hosts), at + seconds(rng, 4..20));
+        let lasts = if rng.chance(700) { 5..15 } else { 40..60 };
+        let on_at = off_at + seconds(rng, lasts);
+        let until = off_at + seconds(rng, 5..70);
+        if rng.chance(250) {
+            add(at, on_at, FaultKind::Site(SiteFault::OnBattery));
+        } else {
+            let outage = match rng.chance(700) {
+                true => FaultKind::Site(SiteFault::UplinkCut { host: None }),
+                false => FaultKind::Blackout(SurvivingWrites::Everything),
+            };
+            add(at, until, outage);
+            add(off_at, on_at, FaultKind::HostPowerCut { host });
+        }
+        let peer = (host + 1) % hosts;
+        for (from, to) in [(host, peer), (peer, host)] {
+            if rng.chance(300) {
+                let ends_at = on_at + seconds(rng, 5..30);
+                add(off_at, ends_at, FaultKind::Site(SiteFault::LinkCut { from, to }));
+            }
+        }
+        at = until.max(on_at) + seconds(rng, 40..120);
+    }
 }
 
 const KINDS: u64 = 22;
@@ -136,6 +180,7 @@ impl fmt::Display for SiteFault {
             Self::SlowHost { host, ms } => write!(f, "host {} is up to {ms} ms slower", host + 1),
             Self::LeaderChanges => f.write_str("the leader changes"),
             Self::Cordoned { host } => write!(f, "host {} is cordoned", host + 1),
+            Self::OnBattery => f.write_str("the UPS is on battery"),
             Self::Disarmed => f.write_str("failover is disarmed"),
             Self::VmStopped { vm } => write!(f, "VM {} is stopped", vm + 1),
             Self::VmMigrates { vm } => write!(f, "VM {} migrates", vm + 1),
