@@ -179,6 +179,9 @@ fn tolerance(tolerance: HostLossTolerance) -> Cell {
     match tolerance {
         HostLossTolerance::No => Cell::toned("no", Tone::Warn),
         HostLossTolerance::WithUplink => Cell::new("yes, while the uplink is up"),
+        HostLossTolerance::WithUplinkOrBmc => {
+            Cell::new("yes, while the uplink is up or if its BMC says that it is off")
+        }
         HostLossTolerance::Always => Cell::new("yes"),
         HostLossTolerance::NoHaVms => Cell::dim("no HA VMs"),
     }

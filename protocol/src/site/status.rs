@@ -60,6 +60,8 @@ pub enum HostLossTolerance {
     No,
     /// The control plane must be reachable, as the witness or to place a VM.
     WithUplink,
+    /// Without the uplink, only if the lost host is off and its BMC still answers.
+    WithUplinkOrBmc,
     /// Also while the uplink is down.
     Always,
     /// The site has no HA VM that should be running.

@@ -28,6 +28,11 @@ impl State {
                     && !self.restores_over_uplink(vm, name);
                 tolerance = tolerance.min(match (&cause, is_local) {
                     (Some(_), _) => HostLossTolerance::No,
+                    (None, false)
+                        if self.standby_asks_bmc(vm) && !self.restores_over_uplink(vm, name) =>
+                    {
+                        HostLossTolerance::WithUplinkOrBmc
+                    }
                     (None, false) => HostLossTolerance::WithUplink,
                     (None, true) => HostLossTolerance::Always,
                 });
@@ -101,6 +106,13 @@ impl State {
             let standby = standby.filter(|it| it.status.lease.unready.contains(&vm.meta.id))?;
             format!("its standby {standby} lacks its image or replica, or cannot start VMs")
         })
+    }
+
+    /// Whether the standby host of `vm` would take it over on the word of a BMC.
+    fn standby_asks_bmc(&self, vm: &Vm) -> bool {
+        let standby = vm.standby_host().and_then(|id| self.host(id));
+        let peer = standby.and_then(|host| host.status.site.as_ref()?.only_peer());
+        peer.is_some_and(|peer| peer.bmc.is_some() && Some(peer.id) == vm.status.host)
     }
 
     /// Whether `vm` fails over from a backup that the site of its `host` cannot read.

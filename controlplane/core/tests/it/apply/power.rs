@@ -1,7 +1,8 @@
 //! The BMCs of hosts: who may use them, and for what.
 
 use novacron_controlplane_core::command::{
-    HostCommand, KeyCommand, RebalanceCommand, ResealedValue, SiteCommand,
+    HostCommand, KeyCommand, RebalanceCommand, ReportedTakeover, ResealedValue, SiteCommand,
+    VmCommand,
 };
 use novacron_controlplane_core::controllers::power_saving::{PowerSavingController, PowerStep};
 use novacron_controlplane_core::outcome::RejectionCode;
@@ -11,9 +12,14 @@ use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKe
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::power::PowerAction;
+use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
+use novacron_protocol::site::status::HostLossTolerance;
+use novacron_protocol::vm::{HaPolicy, VmState};
+use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Digest, Labels};
 
-use crate::fixture::{Fixture, code, host};
+use super::sites::settle;
+use crate::fixture::{Fixture, code, host, new_vm, vm};
 
 fn add_key(lab: &mut Fixture, id: u32) {
     let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
@@ -98,6 +104,48 @@ fn voters_get_the_bmcs_of_their_site_and_hear_of_a_new_password() {
     let before = lab.state.desired_set(host(2)).unwrap().generation;
     set_bmc(&mut lab, b"another");
     assert!(lab.state.desired_set(host(2)).unwrap().generation > before);
+}
+
+/// Like [`shop`], with an HA VM on host 1.
+fn shop_with_till() -> Fixture {
+    let (mut lab, mut new) = (shop(), new_vm(1, "till"));
+    settle(&mut lab);
+    new.spec.ha = HaPolicy::Recreate;
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    settle(&mut lab);
+    lab
+}
+
+fn apply_site(lab: &mut Fixture, command: SiteCommand) {
+    lab.apply(novacron_controlplane_core::Command::Site(command)).unwrap();
+}
+
+#[test]
+fn site_status_counts_the_bmc_of_a_host_with_ha_vms() {
+    let mut lab = shop_with_till();
+    let voters = [VoterId::Host(host(2)), VoterId::Witness].into();
+    let status = LeaseReport { voters, ..LeaseReport::default() };
+    apply_site(&mut lab, SiteCommand::Report { host: host(1), status, events: Vec::new() });
+    assert_eq!(lab.state.site_status("a").survives_host_loss, HostLossTolerance::WithUplinkOrBmc);
+    lab.apply(HostCommand::SetBmc { host: host(1), bmc: None }).unwrap();
+    assert_eq!(lab.state.site_status("a").survives_host_loss, HostLossTolerance::WithUplink);
+}
+
+#[test]
+fn host_that_was_off_is_held_off_although_it_still_counts_as_connected() {
+    let mut lab = shop_with_till();
+    let status = LeaseReport { unreachable: [host(1)].into(), ..LeaseReport::default() };
+    apply_site(&mut lab, SiteCommand::Report { host: host(2), status, events: Vec::new() });
+    let known = lab.state.host(host(1)).unwrap().status.generation;
+    let epoch = lab.state.vm(vm(1)).unwrap().status.epoch;
+    let offer =
+        Ownership { epoch, host: host(1), standby: host(2), has_disks: true, takeover: None };
+    let ownership = offer.claimed(lab.clock(), TakeoverCause::Bmc);
+    let takeovers = vec![ReportedTakeover { vm: vm(1), ownership, request: None }];
+    apply_site(&mut lab, SiteCommand::LearnTakeovers { host: host(2), takeovers });
+    assert!(lab.state.host(host(1)).unwrap().status.fence > known);
 }
 
 #[test]
