@@ -12,6 +12,8 @@ use novacron_protocol::power::{
     BmcAccess, BmcProtocol, BmcSettings, HostPower, PowerAction, SWITCH_TIMEOUT,
 };
 
+use super::metrics::POWER_METRICS;
+
 /// Time for one reading of the power.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,14 +34,16 @@ pub enum BmcError {
 /// # Errors
 /// If the BMC does not answer, refuses the request, or does not report the result in time.
 pub fn apply(bmc: &BmcAccess, action: Option<PowerAction>) -> Result<HostPower, BmcError> {
-    match action {
+    let result = match action {
         None => status(bmc, STATUS_TIMEOUT),
         Some(PowerAction::On) => switch(bmc, HostPower::On),
         Some(PowerAction::Off) => switch(bmc, HostPower::Off),
         Some(PowerAction::Cycle) => {
             switch(bmc, HostPower::Off).and_then(|_| switch(bmc, HostPower::On))
         }
-    }
+    };
+    POWER_METRICS.lock().count_bmc_request(result.as_ref().ok().copied());
+    result
 }
 
 fn switch(bmc: &BmcAccess, wanted: HostPower) -> Result<HostPower, BmcError> {

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::input::{LoopInput, with_reconciler};
 use crate::blocking;
+use crate::power::metrics::POWER_METRICS;
 use crate::power::ups;
 
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -22,6 +23,7 @@ pub(super) async fn outage(inputs_tx: mpsc::Sender<LoopInput>) -> UpsSettings {
     loop {
         if let Some(Some(settings)) = with_reconciler(&inputs_tx, HostReconciler::poll_ups).await {
             let reading = ups::read(&settings).await;
+            POWER_METRICS.lock().set_ups(Some(&reading));
             if reading != last {
                 tracing::warn!(ups = %settings, ?reading, "the state of the UPS has changed");
                 last.clone_from(&reading);
@@ -31,6 +33,8 @@ pub(super) async fn outage(inputs_tx: mpsc::Sender<LoopInput>) -> UpsSettings {
             if with_reconciler(&inputs_tx, handle).await == Some(true) {
                 return settings;
             }
+        } else {
+            POWER_METRICS.lock().set_ups(None);
         }
         sleep(INTERVAL).await;
     }

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::sender::SampleSender;
 use crate::hypervisor::{EventSink, Hypervisor};
+use crate::power::metrics::POWER_METRICS;
 use crate::storage::pools::StoragePools;
 use kernel::KernelReader;
 use links::LinkReader;
@@ -106,7 +107,8 @@ impl Collector {
                 self.vms.read(assigned, deadline),
             );
             sender.report(&mut row);
-            let readings = [kernel, storage, sensors].into_iter().chain(links).chain(vms);
+            let power = POWER_METRICS.lock().read();
+            let readings = [kernel, storage, sensors, power].into_iter().chain(links).chain(vms);
             let omitted = tracker.handle_row(readings, |key, value| row.push(key, value));
             if omitted > 0 && !was_full {
                 tracing::warn!(omitted, "this host has too many series; some VMs lack metrics");

@@ -74,6 +74,12 @@ pub const ALL: &[CatalogEntry] = &[
         1,
         "Power draw from hwmon or RAPL; sensors can overlap",
     ),
+    entry(
+        "novacron_host_ups_state",
+        &["state"],
+        0,
+        "1 for the current state of the site's UPS: on-line, on-battery, low-battery or unreadable",
+    ),
     entry("novacron_host_disk_read_bytes_total", &["device"], 0, "Bytes read from a host disk"),
     entry("novacron_host_disk_written_bytes_total", &["device"], 0, "Bytes written to a host disk"),
     entry("novacron_host_disk_reads_total", &["device"], 0, "Completed reads from a host disk"),
@@ -201,6 +207,12 @@ pub const ALL: &[CatalogEntry] = &[
     ),
     entry("novacron_agent_cpu_seconds_total", &[], 3, "CPU time used by the agent"),
     entry("novacron_agent_resident_memory_bytes", &[], 0, "Resident memory of the agent"),
+    entry(
+        "novacron_agent_bmc_requests_total",
+        &["result"],
+        0,
+        "Requests to the BMCs of other hosts, by their result: on, off or error",
+    ),
     entry("novacron_agent_open_fds", &[], 0, "Open file descriptors of the agent"),
     entry("novacron_agent_spool_bytes", &[], 0, "Size of the samples in the agent's spool"),
     entry(
