@@ -12,6 +12,8 @@ GUEST = TARGET / "guest"
 DATA_DISK = 'disks = [{ name = "data", size = "4MiB" }]\n'
 #: Expands in a guest's shell to the device of that disk, or to nothing.
 DATA_DEVICE = "$(grep -lx data /sys/block/*/serial | cut -d/ -f4 | sed s,^,/dev/,)"
+#: An emulated host can stand still for longer than the default lease.
+LEASE_S = 30
 
 
 def package(name):
@@ -72,12 +74,13 @@ class Fleet:
         host.upload("/tmp/packages", *map(package, names))
         host.run("dpkg -i /tmp/packages/*.deb")
 
-    def join(self, host, config=""):
+    def join(self, host, config="", site=None):
         """Installs the agent as the documentation says. The host gets the label `name`."""
         self.install(host, "novacron-agent")
         config = f'labels = {{ name = "{host.name}" }}\n{config}'
         host.run("mkdir -p /etc/novacron/agent.d; cat >/etc/novacron/agent.d/test.toml", stdin=config.encode())
-        host.run(f"novacron-agent join {self.cli('token create --role host')}; systemctl start novacron-agent")
+        token = self.cli("token create --role host" + (f" --site {site}" if site else ""))
+        host.run(f"novacron-agent join {token}; systemctl start novacron-agent")
         assert wait_for("the inventory", lambda: self.json(f"host show {host.name}")["hypervisor"]).endswith("(kvm)")
 
     def import_guest(self):
@@ -125,6 +128,11 @@ class Fleet:
     def host_of(self, vm):
         name = (self.json(f"vm show {vm}")["host"] or {}).get("name")
         return next((host for host in self.hosts if host.name == name), None)
+
+    def await_standby(self, vm):
+        """Waits until the site would restart an HA VM on another host."""
+        wait_for(f"a standby host for {vm}",
+                 lambda: (view := self.json(f"vm show {vm}")).get("standby") and not view.get("unprotected"))
 
     def back_up(self, vm):
         """Backs a VM up, and returns the backup's view."""

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fleet import DATA_DISK, Fleet
+from fleet import DATA_DISK, LEASE_S, Fleet
 from machine import OUTSIDE, ROOT, wait_for
 
 
@@ -13,6 +13,7 @@ def fleet():
     with Fleet("cluster") as fleet, ThreadPoolExecutor() as threads:
         hosts = [fleet.boot("trixie"), fleet.boot("trixie")]
         fleet.start_member()
+        fleet.cli(f"site create default --lease {LEASE_S}s")
         list(threads.map(lambda host: fleet.join(host, 'watchdog = "/dev/watchdog0"'), hosts))
         yield fleet
 
@@ -74,7 +75,9 @@ def test_shutdown_migrates_one_guest_and_replicates_the_last_writes_of_another(f
     fleet.create("db", "--replicate 1h --ha=restart", DATA_DISK)
     fleet.cli("host uncordon h2")
     wait_for("the replica", lambda: (fleet.json("vm show db").get("replica") or {}).get("at"))
+    fleet.await_standby("db")
     boot, data = fleet.boot_id("web"), {vm: fleet.write(vm) for vm in ("web", "db")}
+    # This is longer than a lease, which the host must renew meanwhile.
     fleet.guest("db", "echo 45 >/delay")
     source.shut_down()
 

@@ -29,7 +29,7 @@ def test_shutdown_stops_guests_in_order_and_saves_those_that_ask(fleet):
     fleet.create("app", "--ha=recreate", "start_order = 2")
     fleet.create("paused", spec="start_order = 1")
     fleet.create("saved", spec='on_host_shutdown = "save"')
-    # This is three times as long as a lease.
+    # The host must wait for a slow guest.
     fleet.guest("app", "echo 45 >/delay")
     fleet.cli("vm pause paused")
     boot, data = fleet.boot_id("saved"), fleet.write("saved")
