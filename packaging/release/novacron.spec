@@ -15,6 +15,7 @@ Command-line client for managing NovaCron clusters and their virtual machines.
 Summary: The NovaCron host daemon
 Requires: conntrack-tools, dnsmasq, iproute, nftables, qemu-img, systemd
 Recommends: libguestfs, libvirt-daemon-kvm, novacron, swtpm-tools
+Suggests: fence-agents-redfish, ipmitool, nut-client
 
 %description agent
 Runs on every hypervisor host and manages its VMs through libvirt.
