@@ -35,8 +35,22 @@ test("a site is created, found, edited and deleted", async ({ admin, fleet }) =>
   await admin.getByRole("link", { name: "shop-12" }).click();
   await click("Edit");
   await field("Lease (seconds)").fill("8");
+  await field("Shut the hosts down when a UPS is on battery").check();
+  await field("NUT server").fill("192.0.2.5:3493");
   await click("Save");
   await expect(admin.getByRole("region", { name: "Settings" })).toContainText("8 s");
+  expect(await fleet.cli("site show shop-12")).toContain("ups@192.0.2.5:3493");
+
+  await click("Create credential");
+  await field("Name").fill("manager");
+  await click("Create");
+  await expect(dialog).toContainText(/[0-9a-f]{4}(-[0-9a-f]{4}){7}/);
+  await click("Done");
+  await click("Actions for manager");
+  await admin.getByRole("menuitem", { name: "Revoke" }).click();
+  await click("Revoke");
+  await expect(admin.getByText("No credentials")).toBeVisible();
+
   await click("Add host");
   await expect(field("Site")).toHaveValue("shop-12");
   await click("Create join command");
@@ -66,5 +80,27 @@ test("a host moves to another site", async ({ admin, fleet }) => {
   } finally {
     await fleet.cli("host move h3 --site edge");
     await fleet.cli("site delete depot");
+  }
+});
+
+test("a host gets a BMC, whose silence is an error", async ({ admin, fleet }) => {
+  const dialog = admin.getByRole("dialog");
+  const choose = async (name: string) => {
+    await admin.getByRole("button", { name: "More actions" }).click();
+    await admin.getByRole("menuitem", { name, exact: true }).click();
+  };
+  try {
+    await admin.goto("/hosts/h3");
+    await choose("Set BMC");
+    await dialog.getByLabel("Address", { exact: true }).fill("127.0.0.1:9");
+    await dialog.getByLabel("User", { exact: true }).fill("admin");
+    await dialog.getByLabel("Password", { exact: true }).fill("s3cret");
+    await expectAccessible(admin);
+    await dialog.getByRole("button", { name: "Save" }).click();
+    await expect(admin.getByRole("region", { name: "Details" })).toContainText("127.0.0.1:9");
+    await choose("Power");
+    await expect(dialog).toContainText(/the BMC of host h3/);
+  } finally {
+    await fleet.cli("host bmc h3 --remove");
   }
 });

@@ -30,6 +30,7 @@ const TOPICS: Record<string, string[]> = {
   "scheduling-policies": ["scheduling-policy"],
   secrets: ["secret"],
   "security-groups": ["security-group", "vm"],
+  "site-credentials": ["site-credential", "site"],
   sites: ["site", "host", "vm"],
   tokens: ["token", "host", "member", "site"],
   users: ACCESS,

@@ -63,7 +63,7 @@ const GROUPS: Record<string, Destination[]> = {
     { label: "Secrets", to: paths.secrets(), icon: LockKeyhole, reads: "secrets" },
   ],
   Infrastructure: [
-    { label: "Sites", to: paths.sites(), icon: MapPin, reads: "hosts", key: "s" },
+    { label: "Sites", to: paths.sites(), icon: MapPin, reads: "sites", key: "s" },
     { label: "Hosts", to: paths.hosts(), icon: Server, reads: "hosts", key: "h" },
     { label: "Networks", to: paths.networks(), icon: Cable, reads: "networks" },
     { label: "Scheduling", to: paths.scheduling(), icon: Scale, reads: "vms" },

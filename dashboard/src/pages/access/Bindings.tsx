@@ -3,6 +3,7 @@
 import { Plus } from "lucide-react";
 import { useState } from "react";
 import { api, type Schema, unwrap, useList, usePermissions, useProject } from "~/api";
+import { SiteField } from "~/pages/sites/SiteField";
 import {
   Button,
   CheckboxField,
@@ -16,7 +17,7 @@ import {
 } from "~/ui";
 import { RoleField, useDialog } from "./shared";
 
-/** Creates a binding. Without `project`, the user chooses a project or the whole cluster. */
+/** Creates a binding. Without `project`, the user chooses a project, a site or the cluster. */
 export function BindingDialog(props: {
   project?: string;
   subject?: Schema<"BindingSubject">;
@@ -25,15 +26,22 @@ export function BindingDialog(props: {
   const { current } = useProject();
   const [project, setProject] = useState(props.project ?? current);
   const [clusterWide, setClusterWide] = useState(false);
+  const [siteName, setSite] = useState("");
+  const site = clusterWide ? "" : siteName;
   const [kind, setKind] = useState(props.subject?.kind ?? "user");
   const [subject, setSubject] = useState(props.subject?.name ?? "");
   const [role, setRole] = useState("viewer");
   const [name, setName] = useState("");
   const suggestedName = `${subject || kind}-${role}`.toLowerCase().replace(/[^a-z0-9]+/g, "-");
-  const query = { project: clusterWide ? "default" : project };
+  const query = { project: clusterWide || site ? "default" : project };
   const body = {
     name: name || suggestedName,
-    spec: { role, subject: { kind, name: subject }, cluster_wide: clusterWide },
+    spec: {
+      role,
+      subject: { kind, name: subject },
+      cluster_wide: clusterWide,
+      site: site || undefined,
+    },
   };
   return (
     <FormDialog
@@ -62,7 +70,18 @@ export function BindingDialog(props: {
           onChange={setClusterWide}
         />
       )}
-      {!props.project && !clusterWide && <ProjectField value={project} onChange={setProject} />}
+      {!props.project && !clusterWide && (
+        <SiteField
+          name="/spec/site"
+          placeholder="None"
+          hint="Applies to the hosts and VMs of one site, in all projects"
+          value={site}
+          onChange={setSite}
+        />
+      )}
+      {!props.project && !clusterWide && !site && (
+        <ProjectField value={project} onChange={setProject} />
+      )}
       <TextField
         label="Binding name"
         name="/name"

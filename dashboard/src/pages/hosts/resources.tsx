@@ -106,6 +106,7 @@ export function HostSummary({ host }: Props) {
             items={[
               ["Site", <SiteLink key="site" name={siteOfHost(host)} />],
               ["CPU", cpu && `${plural(cpu.threads, "thread")}, ${cpu.architecture}`],
+              ["BMC", host.bmc && `${host.bmc.address} (${host.bmc.protocol})`],
               ["Hypervisor", host.hypervisor],
               ["Acceleration", platform && (platform.kvm ? "KVM" : "None (emulation)")],
               [

@@ -14,6 +14,7 @@ import {
   RenameDialog,
 } from "./dialogs";
 import { JoinDialog } from "./JoinButton";
+import { BmcDialog, FenceDialog, PowerDialog, RemoveBmcDialog } from "./power";
 import { TaintsDialog } from "./taints";
 
 /** Returns a host's actions, most common first, and the open dialog, which the page must render. */
@@ -31,6 +32,7 @@ export function useHostActions() {
     const needs = ["write", "hosts"] as const;
     const connected = host.connectivity === "connected";
     const { drain } = host;
+    const lacksBmc = !host.bmc && "The host has no BMC";
     return [
       host.spec.cordon == null
         ? { label: "Cordon", needs, onSelect: open(CordonDialog) }
@@ -51,7 +53,7 @@ export function useHostActions() {
       { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
       {
         label: "Move to another site",
-        needs,
+        needs: ["write", "sites"],
         onSelect: open(MoveHostDialog),
         disabledReason: host.cloud && "A cloud host has no site",
       },
@@ -63,6 +65,21 @@ export function useHostActions() {
         // A host that has not reported its hypervisor yet may be a cloud host.
         disabledReason:
           !host.cloud && !host.credentials && host.hypervisor && "It is not a cloud host",
+      },
+      {
+        label: "Set BMC",
+        needs,
+        onSelect: open(BmcDialog),
+        disabledReason: host.cloud && "It is a cloud host",
+      },
+      ...(host.bmc ? [{ label: "Forget BMC", needs, onSelect: open(RemoveBmcDialog) }] : []),
+      { label: "Power", needs, onSelect: open(PowerDialog), disabledReason: lacksBmc },
+      {
+        label: "Fence",
+        needs,
+        danger: true,
+        onSelect: open(FenceDialog),
+        disabledReason: lacksBmc,
       },
       {
         label: "Confirm down",

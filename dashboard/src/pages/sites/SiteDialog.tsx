@@ -1,11 +1,11 @@
 // The form that creates or edits a site.
 
 import { useState } from "react";
-import { api, unwrap } from "~/api";
+import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
 import { Binding } from "~/pages/vm-form/binding";
-import { FormDialog, LabelsField, ListField, NumberField, TextField } from "~/ui";
+import { CheckboxField, FormDialog, LabelsField, ListField, NumberField, TextField } from "~/ui";
 import { SITE_PATH, type Site } from "./sites";
 
 const TIMERS = [
@@ -20,6 +20,39 @@ const TIMERS = [
     hint: "Time that the other hosts get to boot after a power cut",
   },
 ] as const;
+
+const NEW_UPS = { name: "ups", address: "", delay_ms: 120_000 };
+
+function UpsFields({ ups }: { ups: Binding<Schema<"UpsSettings">> }) {
+  const delay = ups.number("delay_ms");
+  return (
+    <>
+      <TextField
+        label="UPS name"
+        required
+        hint="As in the server's ups.conf"
+        {...ups.text("name")}
+      />
+      <TextField
+        label="NUT server"
+        required
+        hint="With a port, such as 192.168.12.5:3493"
+        {...ups.text("address")}
+      />
+      <NumberField
+        label="Time on battery (seconds)"
+        name={delay.name}
+        required
+        hint="With a low battery, the hosts shut down at once"
+        min={0}
+        max={bounds.UpsSettings.delay_ms.max / 1000}
+        step="any"
+        value={delay.value / 1000}
+        onChange={(seconds) => delay.onChange(Math.round(seconds * 1000))}
+      />
+    </>
+  );
+}
 
 /** Edits `old`, or creates a site. An emptied field returns to its default. */
 export function SiteDialog({ old, onClose }: { old?: Site; onClose: () => void }) {
@@ -79,6 +112,14 @@ export function SiteDialog({ old, onClose }: { old?: Site; onClose: () => void }
           />
         );
       })}
+      <CheckboxField
+        label="Shut the hosts down when a UPS is on battery"
+        value={Boolean(body.spec.ups)}
+        onChange={(hasUps) => spec.update({ ups: hasUps ? NEW_UPS : undefined })}
+      />
+      {body.spec.ups && (
+        <UpsFields ups={new Binding(body.spec.ups, "/spec/ups", (ups) => spec.update({ ups }))} />
+      )}
     </FormDialog>
   );
 }

@@ -23,7 +23,7 @@ export function SiteField({ value, onChange, hint, ...field }: Props<string>) {
   const { data } = useApi(
     "/api/v1/sites",
     { query: { name_prefix: prefix || undefined, limit: SUGGESTIONS_MAX } },
-    { enabled: usePermissions().can("read", "hosts"), live: ["site"] },
+    { enabled: usePermissions().can("read", "sites"), live: ["site"] },
   );
   const names = data?.items.map((it) => it.name).sort() ?? [];
   const hasAllMatches = prefix === value && data !== undefined && !data.next_page_token;

@@ -95,7 +95,7 @@ export default function SiteListPage() {
     <Page
       title="Sites"
       actions={
-        <Button variant="primary" icon={Plus} needs={["write", "hosts"]} onClick={create}>
+        <Button variant="primary" icon={Plus} needs={["write", "sites"]} onClick={create}>
           Create site
         </Button>
       }

@@ -1,10 +1,11 @@
 // One site: the failures that it would survive, its settings, hosts and VMs.
 
 import { useParams } from "react-router";
-import { useApi } from "~/api";
+import { useApi, usePermissions } from "~/api";
 import { formatDuration } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { Badge, Button, Card, Labels, Loaded, Notice, Page, Properties, StateBadge } from "~/ui";
+import { SiteCredentials } from "./SiteCredentials";
 import { SiteHosts } from "./SiteHosts";
 import { SiteVms } from "./SiteVms";
 import { POLLING, SITE_PATH, type Site } from "./sites";
@@ -31,6 +32,7 @@ function Survival({ status }: Site) {
 }
 
 function Settings({ spec, labels }: Site) {
+  const { ups } = spec;
   return (
     <Card title="Settings">
       <Properties
@@ -40,6 +42,8 @@ function Settings({ spec, labels }: Site) {
           ["Bandwidth caps", spec.link_caps],
           ["Lease", formatDuration(spec.failover?.lease_ms)],
           ["Startup grace", formatDuration(spec.failover?.startup_grace_ms)],
+          ["UPS", ups && `${ups.name}@${ups.address}`],
+          ["Shutdown on battery", ups && `After ${formatDuration(ups.delay_ms)}`],
           ["Labels", <Labels key="labels" labels={labels} />],
         ]}
       />
@@ -53,6 +57,7 @@ export default function SitePage() {
   const query = useApi(SITE_PATH, { path: { site: name } }, POLLING);
   const { items, dialog } = useSiteActions();
   const { data } = query;
+  const { can } = usePermissions();
   return (
     <Page
       title={data?.name ?? name}
@@ -83,6 +88,7 @@ export default function SitePage() {
             </div>
             <SiteHosts site={site} />
             <SiteVms key={site.id} site={site.name} />
+            {can("read", "join-tokens") && <SiteCredentials site={site.name} />}
           </>
         )}
       </Loaded>

@@ -23,6 +23,12 @@ test("two hosts survive the loss of the uplink or of a host, but not both", () =
   expect(outcomes({})[2]?.text).toContain("even after the uplink returns");
 });
 
+test("a BMC helps only with a host that is off", () => {
+  const changes = { survives_host_loss: "with-uplink-or-bmc" } as const;
+  expect(answers(changes)).toEqual(["Yes", "Yes", "Only if it is off"]);
+  expect(outcomes(changes)[2]?.text).toContain("BMC has lost power too");
+});
+
 test("three hosts survive both, unless a VM needs the control plane", () => {
   expect(answers({ host_count: 3, survives_host_loss: "always" })).toEqual(["Yes", "Yes", "Yes"]);
   expect(outcomes({ host_count: 3 })[2]?.text).toContain("need the control plane to fail over");

@@ -25,6 +25,7 @@ const NO_HA_VMS: SurvivalAnswer = { label: "No HA VMs", tone: "neutral" };
 const TOLERANCES: Record<Schema<"HostLossTolerance">, SurvivalAnswer> = {
   no: NO,
   "with-uplink": { label: "Yes, with the uplink", tone: "ok" },
+  "with-uplink-or-bmc": { label: "Yes, with the uplink or its BMC", tone: "ok" },
   always: YES,
   "no-ha-vms": NO_HA_VMS,
 };
@@ -60,6 +61,12 @@ function hostLoss(status: SiteStatus): [Outcome, Outcome] {
             "until it returns or a person confirms that it is off, even after the uplink returns."
           : "Some HA VMs need the control plane to fail over, and would stay off.";
       return [restart, { ...NO, text }];
+    }
+    case "with-uplink-or-bmc": {
+      const text =
+        "The other host restarts its HA VMs once its BMC says that it is off. If it hangs, or its " +
+        "BMC has lost power too, they stay off until a person confirms that it is off.";
+      return [restart, { label: "Only if it is off", tone: "warn", text }];
     }
     case "always":
       return [restart, { ...YES, text: "The other hosts restart its HA VMs by themselves." }];

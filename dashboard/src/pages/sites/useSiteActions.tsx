@@ -25,15 +25,15 @@ export function useSiteActions() {
     },
     {
       label: "Edit",
-      needs: ["write", "hosts"],
+      needs: ["write", "sites"],
       onSelect: () => open(<SiteDialog old={site} onClose={close} />),
     },
     {
       ...removal({
         kind: "site",
         name: site.name,
-        needs: ["delete", "hosts"],
-        consequence: "Its settings are deleted, and its join tokens are revoked.",
+        needs: ["delete", "sites"],
+        consequence: "Its settings are deleted, and its join tokens and credentials are revoked.",
         run: () => withRefreshPaused(() => remove(site)),
       }),
       disabledReason:
