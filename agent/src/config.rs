@@ -29,6 +29,9 @@ pub struct Config {
     /// Hypervisor to use: a libvirt URI, or `sim://` for simulated VMs.
     #[serde(default = "default_hypervisor")]
     pub hypervisor: String,
+    /// Whether this machine only votes on the leases of its site, and uses no hypervisor.
+    #[serde(default)]
+    pub witness: bool,
     /// Whether guests use KVM or software emulation.
     #[serde(default)]
     pub acceleration: Acceleration,
@@ -205,7 +208,7 @@ impl Config {
     /// # Errors
     /// If the `[dedicated]` section does not match the machine.
     pub fn topology(&self) -> Result<DedicatedInventory, TopologyError> {
-        match self.hypervisor.starts_with("qemu") {
+        match !self.witness && self.hypervisor.starts_with("qemu") {
             true => topology::read(Path::new("/sys"), &self.dedicated),
             false => Ok(DedicatedInventory::default()),
         }

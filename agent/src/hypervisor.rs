@@ -1,4 +1,4 @@
-//! The [`Hypervisor`] trait and its two drivers.
+//! The [`Hypervisor`] trait and its drivers.
 //!
 //! The URI selects the driver: `sim://` is [`simulated`], and any other is [`libvirt`]. All calls
 //! block and must not be made on an async thread. Drivers hold no desired state: each call reads or
@@ -19,6 +19,7 @@ mod platform;
 pub mod simulated;
 pub mod snapshots;
 pub mod topology;
+pub(crate) mod witness;
 pub mod workers;
 pub(crate) mod xml;
 

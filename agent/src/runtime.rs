@@ -76,6 +76,7 @@ use crate::control::site_peers::SitePeers;
 use crate::control::throttle::LinkThrottle;
 use crate::control::uplink::Uplink;
 use crate::files::make_dir;
+use crate::hypervisor::witness::NoHypervisor;
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{self, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult};
 use crate::journal::signature::SignatureVerifier;
@@ -98,6 +99,11 @@ pub enum RunError {
     Identity(#[from] IdentityError),
     #[error("the identity in {0} belongs to a control-plane member, not a host")]
     NotAHost(String),
+    #[error(
+        "cannot run as a witness host: this host has VMs or replicas, or is a standby host; unset \
+         `witness`, and move them away first"
+    )]
+    NotEmpty,
     #[error(transparent)]
     Members(#[from] MembersError),
     #[error(transparent)]
@@ -120,6 +126,10 @@ const INPUTS_MAX: usize = 1024;
 /// If the data directory, identity or journal is unusable, or a journal or lease write fails.
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), RunError> {
     let open = |config: &Config, _: HostId, events: EventSink| {
+        if config.witness {
+            let driver: Arc<dyn Hypervisor> = Arc::new(NoHypervisor);
+            return Ok(driver);
+        }
         let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
         hypervisor::open(uri, config.acceleration, bridge, &config.data_dir, events)
     };
@@ -149,6 +159,13 @@ pub async fn run_with(
     let (journal, found) = JournalStore::open(&data_dir.join(journal::DIR), |set| {
         signatures.is_valid_in_journal(set)
     })?;
+    // Without a hypervisor, the agent would report running guests as gone.
+    let assigned = &found.desired;
+    let is_unused =
+        assigned.vms.is_empty() && assigned.replicas.is_empty() && assigned.standby.is_empty();
+    if config.witness && !is_unused {
+        return Err(RunError::NotEmpty);
+    }
     let (images_dir, vms_dir) = (config.images_dir(), config.vms_dir());
     make_dir(&images_dir).map_err(|error| io(&images_dir, error))?;
     let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;

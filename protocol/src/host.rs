@@ -61,6 +61,9 @@ pub struct HostInventory {
     /// Whether the host is stopping its guests in order to power off or reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_shutting_down: bool,
+    /// Whether the host has no hypervisor, and only votes on the leases of its site.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -87,6 +90,7 @@ impl HostInventory {
             trash: Vec::new(),
             cloud: None,
             is_shutting_down: false,
+            is_witness: false,
         }
     }
 

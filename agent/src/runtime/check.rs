@@ -59,7 +59,7 @@ const APPARMOR_TEMPLATE: &str = "/etc/apparmor.d/libvirt/TEMPLATE.qemu";
 pub fn run(config: &Config, pools: &[PathBuf]) -> Vec<HostFinding> {
     let mut findings = vec![port(config), clock()];
     findings.extend(config.watchdog.as_deref().map(watchdog));
-    if config.hypervisor.starts_with(simulated::SCHEME) {
+    if config.witness || config.hypervisor.starts_with(simulated::SCHEME) {
         return findings;
     }
     let libvirt = Libvirt::new(&config.hypervisor, config.acceleration, Arc::new(|_| {}))

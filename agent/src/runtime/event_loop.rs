@@ -639,6 +639,7 @@ impl Agent {
             trash: Vec::new(),
             cloud,
             is_shutting_down: self.core.is_shutting_down(),
+            is_witness: self.config.witness,
         };
         HostInventory {
             trash: trash::listings(&self.trash_rx.borrow(), trash_room(&inventory)),

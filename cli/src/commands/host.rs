@@ -261,7 +261,11 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
     ]);
     for (host, id) in resolve::with_short_ids(hosts, |host| host.meta.id) {
         let (capacity, used) = (host.capacity.as_ref(), &host.allocated);
-        let kind = if host.cloud.is_some() { " (cloud)" } else { "" };
+        let kind = match (&host.cloud, host.is_witness) {
+            (Some(_), _) => " (cloud)",
+            (None, true) => " (witness)",
+            (None, false) => "",
+        };
         table.row(vec![
             Cell::new(&host.meta.name),
             Cell::toned(format!("{}{kind}", host.connectivity), tone(host.connectivity)),

@@ -230,9 +230,10 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
     for host in &status.hosts {
         let witness = host.has_witness.then_some("control plane");
         let voters = Vec::from_iter(host.voters.iter().map(Name::as_str).chain(witness));
+        let kind = if host.is_witness { " (witness)" } else { "" };
         table.row(vec![
             Cell::new(&host.name),
-            Cell::new(host.connectivity),
+            Cell::new(format!("{}{kind}", host.connectivity)),
             Cell::new(host.vms),
             Cell::new(host.ha_vms),
             Cell::or_dash(Some(voters.join(", ")).filter(|it| !it.is_empty())),

@@ -143,6 +143,9 @@ pub struct HostView {
     /// The host's BMC, without its password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bmc: Option<BmcSettings>,
+    /// Whether the host is a witness host, which only votes and runs no VMs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
     /// Number of VMs placed on the host.
     pub vms: u32,
 }

@@ -75,6 +75,9 @@ pub struct SiteHost {
     pub connectivity: Connectivity,
     /// Whether the host votes on the leases of the others.
     pub is_voter: bool,
+    /// Whether the host is a witness host, which only votes and runs no VMs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
     /// The other hosts that vote on this host's lease.
     pub voters: Vec<Name>,
     /// Whether the control plane votes on it too.

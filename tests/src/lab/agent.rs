@@ -133,6 +133,15 @@ impl Host {
         Ok(fs::write(&self.config, config)?)
     }
 
+    /// Makes this a witness host without a libvirtd, from the agent's next start.
+    ///
+    /// # Errors
+    /// If the configuration file cannot be updated, or libvirtd cannot be killed.
+    pub fn set_witness(&mut self) -> Result<()> {
+        fs::write(&self.config, format!("witness = true\n{}", fs::read_to_string(&self.config)?))?;
+        self.libvirtd.as_mut().map_or(Ok(()), Libvirtd::kill)
+    }
+
     /// Changes the agent's sampling interval and restarts the agent.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 mod page;
 mod power;
+mod witness;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -30,6 +31,16 @@ struct TestSite {
 }
 
 fn with_site(name: &str, hosts: u8, test: fn(&mut TestSite) -> Result<()>) -> Result<()> {
+    with_prepared_site(name, hosts, |_| Ok(()), test)
+}
+
+/// Like [`with_site`], and calls `prepare` before the hosts join.
+fn with_prepared_site(
+    name: &str,
+    hosts: u8,
+    prepare: fn(&mut Lab) -> Result<()>,
+    test: fn(&mut TestSite) -> Result<()>,
+) -> Result<()> {
     testing::as_root(CpuLoad::Low, || {
         let mut lab = Lab::lay_out_for_test(Plan {
             name: name.to_owned(),
@@ -40,6 +51,7 @@ fn with_site(name: &str, hosts: u8, test: fn(&mut TestSite) -> Result<()>) -> Re
         let shop = Shop::create(&lab, &Vec::from_iter(1..=hosts))?;
         lab.start_hypervisors()?;
         lab.start_members()?;
+        prepare(&mut lab)?;
         let fleet = lab.fleet();
         fleet.cli.run_line(&format!("site create {SITE}"))?;
         let token = fleet

@@ -47,7 +47,10 @@ pub(super) fn host_down(survey: &Survey<'_>, host: &Host) -> Option<String> {
 pub(super) fn host_unreachable(survey: &Survey<'_>, host: &Host) -> Option<String> {
     (host.status.connectivity == Connectivity::Disconnected
         && !survey.state.is_in_maintenance(host))
-    .then(|| format!("{host} is unreachable; any VMs on it may still be running"))
+    .then(|| match host.is_witness() {
+        true => format!("witness {host} is unreachable"),
+        false => format!("{host} is unreachable; any VMs on it may still be running"),
+    })
 }
 
 pub(super) fn host_without_lease(_: &Survey<'_>, host: &Host) -> Option<String> {

@@ -45,6 +45,7 @@ impl State {
                 name: host.meta.name.clone(),
                 connectivity: host.status.connectivity,
                 is_voter: self.site_voters(name).contains(&host.meta.id),
+                is_witness: host.is_witness(),
                 voters: host
                     .lease_voters()
                     .filter_map(|id| Some(self.host(id)?.meta.name.clone()))

@@ -32,6 +32,8 @@ pub enum FilterReason {
     Cordoned(String),
     #[error("it is shutting down")]
     ShuttingDown,
+    #[error("it is a witness host")]
+    WitnessHost,
     #[error("its agent has not reported an inventory")]
     NoInventory,
     #[error("it lacks the label {key}={value}")]
@@ -372,6 +374,9 @@ pub fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
 
 /// Returns the reasons that depend only on `vm` and on `host` with `used` resources allocated.
 pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
+    if host.is_witness() {
+        return vec![FilterReason::WitnessHost];
+    }
     // Until a host has reported its inventory, its kind is unknown.
     if let Some(conflict) = cloud::policy_conflict(vm, host)
         && host.status.inventory.is_some()

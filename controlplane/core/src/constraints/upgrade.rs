@@ -42,7 +42,7 @@ pub fn plan(
     }
     let mut hosts = Vec::new();
     // The agent of a cloud host has its own package, and rebooting its machine affects no guest.
-    for host in state.own_hosts().filter(is_selected) {
+    for host in state.hosts().filter(|host| host.cloud().is_none()).filter(is_selected) {
         let Some(inventory) = &host.status.inventory else { continue };
         let id = UpgradeNodeId::Host(host.meta.id);
         let mut node = pending(id, &host.meta.name, &inventory.agent_version);
@@ -72,7 +72,14 @@ pub fn plan(
              run `novacron ha disarm` first"
         ));
     }
-    hosts.sort_by_cached_key(|it| (it.state, it.site.clone(), has_leased_vms(it), it.name.clone()));
+    // A witness host goes last in its site, because its success says nothing about running VMs.
+    let is_witness = |node: &UpgradeNode| match node.id {
+        UpgradeNodeId::Host(id) => state.host(id).is_some_and(Host::is_witness),
+        UpgradeNodeId::Member(_) => false,
+    };
+    hosts.sort_by_cached_key(|it| {
+        (it.state, it.site.clone(), is_witness(it), has_leased_vms(it), it.name.clone())
+    });
     assign_waves(&mut hosts, nodes.len() as u32, request);
     nodes.extend(hosts);
 

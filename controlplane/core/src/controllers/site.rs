@@ -229,7 +229,7 @@ impl SiteController {
 /// is unreachable or cordoned gives way to another host, preferably in a rack without a voter.
 fn choose_voters(state: &State, site: &str) -> Vec<HostId> {
     let current = state.site_voters(site);
-    let is_fit = |host: &Host| host.is_in_site(site) && host.is_schedulable();
+    let is_fit = |host: &Host| host.is_in_site(site) && host.is_in_service();
     let all_fit = current.iter().all(|id| state.host(*id).is_some_and(is_fit));
     if all_fit && current.len() == SITE_VOTERS_MAX {
         return current.to_vec();

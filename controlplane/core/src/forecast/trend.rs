@@ -24,7 +24,7 @@ pub fn cluster_usage(state: &State, forecasts: &Forecasts) -> Vec<ClusterUsage> 
     use ClusterResource::{CpuLoad, Disk, Memory, Vcpus};
     let empty = |resource| ClusterUsage { resource, used: 0.0, capacity: 0.0 };
     let mut totals = [Vcpus, Memory, Disk, CpuLoad].map(empty);
-    for host in state.hosts() {
+    for host in state.hosts().filter(|host| !host.is_witness()) {
         let (capacity, allocated) = (host.capacity(), &host.status.allocated);
         let disk = capacity.disk.saturating_sub(host.free_disk(None, allocated, None));
         let load = forecasts.host_sample(host.meta.id);

@@ -314,9 +314,19 @@ impl Host {
         self.status.inventory.as_ref().is_some_and(|inventory| inventory.is_shutting_down)
     }
 
+    /// Whether the host has no hypervisor, and only votes on the leases of its site.
+    pub fn is_witness(&self) -> bool {
+        self.status.inventory.as_ref().is_some_and(|inventory| inventory.is_witness)
+    }
+
+    /// Whether the host is up, and expected to stay up.
+    pub(crate) fn is_in_service(&self) -> bool {
+        self.is_connected() && self.spec.cordon.is_none() && !self.is_shutting_down()
+    }
+
     /// Whether the host accepts further VMs, if it has room for them.
     pub fn is_schedulable(&self) -> bool {
-        self.is_connected() && self.spec.cordon.is_none() && !self.is_shutting_down()
+        self.is_in_service() && !self.is_witness()
     }
 
     /// The other hosts that vote on this host's lease, by its last report.

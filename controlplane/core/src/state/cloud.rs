@@ -39,9 +39,9 @@ impl Host {
 }
 
 impl State {
-    /// The hosts that are not cloud hosts.
+    /// The hosts that are neither cloud hosts nor witness hosts.
     pub fn own_hosts(&self) -> impl Iterator<Item = &Host> {
-        self.hosts().filter(|host| host.cloud().is_none())
+        self.hosts().filter(|host| host.cloud().is_none() && !host.is_witness())
     }
 
     pub(crate) fn is_on_cloud_host(&self, vm: &Vm) -> bool {

@@ -103,6 +103,8 @@ impl State {
         let named = settings.host.as_ref().and_then(|name| self.host_by_name(name));
         named.filter(|host| repository.serves(host)).or_else(|| {
             self.hosts_in_site(settings.site.as_ref()?.as_str())
+                // Until a host has reported its inventory, it may be a witness host.
+                .filter(|host| host.status.inventory.is_some() && !host.is_witness())
                 .min_by_key(|host| !host.is_connected())
         })
     }

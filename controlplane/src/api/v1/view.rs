@@ -153,6 +153,7 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
         cpu: inventory.map(|inventory| inventory.cpu.clone()),
         platform: host.platform().cloned(),
         cloud: host.cloud().cloned(),
+        is_witness: host.is_witness(),
         credentials: host.spec.credentials.clone(),
         bmc: host.spec.bmc.as_ref().map(|bmc| bmc.settings.clone()),
         vms: host.status.allocated.vms,

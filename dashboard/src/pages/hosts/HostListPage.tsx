@@ -23,7 +23,8 @@ function allocation(header: string, key: keyof Schema<"ResourceAmounts">): Colum
     width: 130,
     secondary: true,
     sortBy: share,
-    cell: (host) => host.capacity && <Meter label={header} value={share(host)} />,
+    cell: (host) =>
+      host.capacity && !host.is_witness && <Meter label={header} value={share(host)} />,
   };
 }
 

@@ -17,6 +17,7 @@ export function HostState({ host }: { host: Schema<"HostView"> }) {
         <StateBadge key={state} state={state} />
       ))}
       {host.cloud && <Badge>cloud</Badge>}
+      {host.is_witness && <Badge>witness</Badge>}
     </span>
   );
 }

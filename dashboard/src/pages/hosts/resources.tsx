@@ -36,8 +36,8 @@ const RESOURCES = [
 ] as const;
 
 /** Shows how much of a host's capacity its VMs reserve. */
-export function AllocationCard({ host: { capacity, allocated, vms } }: Props) {
-  if (!capacity) return null;
+export function AllocationCard({ host: { capacity, allocated, vms, is_witness } }: Props) {
+  if (!capacity || is_witness) return null;
   return (
     <Card title={`Allocated to ${plural(vms, "VM")}`}>
       {RESOURCES.map(([key, label, format]) => (

@@ -4,12 +4,21 @@ import { Link } from "react-router";
 import type { Schema } from "~/api";
 import { MISSING, plural, sentenceCase } from "~/lib/format";
 import { paths } from "~/lib/paths";
-import { Button, type Column, EmptyState, Section, StateBadge, Table } from "~/ui";
+import { Badge, Button, type Column, EmptyState, Section, StateBadge, Table } from "~/ui";
 import type { Site } from "./sites";
 
 const COLUMNS: Column<Schema<"SiteHost">>[] = [
   { header: "Name", width: 140, cell: (it) => <Link to={paths.host(it.name)}>{it.name}</Link> },
-  { header: "State", width: 130, cell: (it) => <StateBadge state={it.connectivity} /> },
+  {
+    header: "State",
+    width: 200,
+    cell: (it) => (
+      <span className="row">
+        <StateBadge state={it.connectivity} />
+        {it.is_witness && <Badge>witness</Badge>}
+      </span>
+    ),
+  },
   { header: "VMs", width: 64, align: "end", secondary: true, cell: (it) => it.vms },
   { header: "HA VMs", width: 84, align: "end", secondary: true, cell: (it) => it.ha_vms },
   { header: "Voter", width: 70, secondary: true, cell: (it) => (it.is_voter ? "yes" : "no") },

@@ -131,6 +131,7 @@ pub(crate) fn inventory() -> HostInventory {
         managed_networks: None,
         cloud: None,
         is_shutting_down: false,
+        is_witness: false,
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),
             networks: [local_name("default")].into(),

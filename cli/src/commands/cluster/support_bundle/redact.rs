@@ -34,7 +34,7 @@ const CONFIG_KEYS: &str = "acceleration advertise agents alerts api_advertise ap
     images_dir labels limits link_caps listen metrics_interval_ms migration_cache multifd name \
     port raft reserve telemetry.directory telemetry.forecast_step_ms telemetry.hourly_days \
     telemetry.raw_days telemetry.reserve_mib telemetry.samples_per_second telemetry.size_mib \
-    telemetry.spool_days telemetry.spool_mib traces.sample_ratio vms_dir watchdog";
+    telemetry.spool_days telemetry.spool_mib traces.sample_ratio vms_dir watchdog witness";
 
 /// Prefixes, in lower case, of API, refresh, join and Vault tokens, age keys and JWTs.
 const TOKEN_PREFIXES: [&str; 6] = ["nc_", "ncr_", "novacron1.", "hvs.", "age-secret-key-", "eyj"];

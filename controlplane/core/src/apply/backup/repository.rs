@@ -287,6 +287,10 @@ impl Transaction<'_> {
         if let Some(host) = settings.host.as_ref().filter(|it| self.host_by_name(it).is_none()) {
             return Err(Rejection::not_found(format!("host {host}")));
         }
+        let named = settings.host.as_ref().and_then(|name| self.host_by_name(name));
+        if let Some(host) = named.filter(|host| host.is_witness()) {
+            return Err(Rejection::invalid("host", format!("{host} is a witness host")));
+        }
         settings.projects.iter().try_for_each(|project| self.require_project(project).map(drop))
     }
 

@@ -136,6 +136,7 @@ impl Transaction<'_> {
             let replica = vm.status.replicas.complete().or(vm.status.replicas.current());
             is_eligible
                 && host.is_in_site(own.site_name())
+                && !host.is_witness()
                 && host.status.connectivity != Connectivity::Down
                 && vm.hosts().all(|it| it != host.meta.id)
                 && (vm.spec.replicate.is_none()

@@ -98,7 +98,8 @@ impl Repository {
 
     /// Whether `host` may get the repository's key.
     pub fn serves(&self, host: &Host) -> bool {
-        self.spec.settings.site.as_ref().is_none_or(|site| host.is_in_site(site.as_str()))
+        !host.is_witness()
+            && self.spec.settings.site.as_ref().is_none_or(|site| host.is_in_site(site.as_str()))
     }
 
     /// Whether a user has a copy of the key.

@@ -81,12 +81,13 @@ fn redundancy(state: &State) -> Option<Finding> {
 
 /// Checks that some host accepts new VMs.
 fn capacity(state: &State) -> Option<Finding> {
-    let (text, hint) = match state.hosts().next() {
+    let hosts = || state.hosts().filter(|host| !host.is_witness());
+    let (text, hint) = match hosts().next() {
         None => (
             "no host has joined",
             "`novacron token create --role host`, then `novacron-agent join` on the host",
         ),
-        Some(_) if state.hosts().all(|host| host.spec.cordon.is_some()) => {
+        Some(_) if hosts().all(|host| host.spec.cordon.is_some()) => {
             ("every host is cordoned, so new VMs cannot be placed", "`novacron host uncordon NAME`")
         }
         Some(_) => return None,
