@@ -24,9 +24,11 @@ mod schedules;
 mod site_credentials;
 mod site_members;
 mod site_repositories;
+mod site_voters;
 mod sites;
 mod trash;
 mod volume_moves;
+mod witness_hosts;
 
 use novacron_controlplane_core::apply::RaftConfiguration;
 use novacron_controlplane_core::command::{
