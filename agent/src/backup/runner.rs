@@ -110,6 +110,7 @@ impl BackupRunner {
 
     /// Follows the host's state, and starts and cancels the backups that the control plane wants.
     pub(crate) fn sync(&self, core: &HostReconciler) {
+        self.0.outbox.withhold(core.unconfirmed_takeovers().collect());
         let (mut known, desired) = (self.0.assignment.lock(), core.desired());
         let DesiredSet { generation, local_changes, .. } = *desired;
         let is_idle = desired.repositories.is_empty();

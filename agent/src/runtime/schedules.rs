@@ -42,14 +42,16 @@ pub(super) struct ScheduleRunner {
     synced: DesiredVersion,
     schedules: BTreeMap<ObjectId, (DesiredSchedule, CronTimes)>,
     attempts: BTreeMap<JobId, AttemptTask>,
+    /// The VMs whose runs a member would ignore, because it does not know of their takeover.
+    withheld: BTreeSet<VmId>,
 }
 
 impl ScheduleRunner {
     pub(super) fn open(dir: &Path, actions: VmActions, links: Arc<Links>, clock: Clock) -> Self {
         let path = dir.join(FILE);
         let jobs = load(&path, clock.timestamp());
-        let (synced, schedules, attempts) = Default::default();
-        Self { actions, links, clock, path, jobs, synced, schedules, attempts }
+        let (synced, schedules, attempts, withheld) = Default::default();
+        Self { actions, links, clock, path, jobs, synced, schedules, attempts, withheld }
     }
 
     /// Runs until the event loop ends.
@@ -61,7 +63,8 @@ impl ScheduleRunner {
                 tracing::error!(%error, "cannot save the state of schedules; no run can start");
                 sleep(SAVE_RETRY_DELAY).await;
             }
-            let reports = self.jobs.reports();
+            let mut reports = self.jobs.reports();
+            reports.retain(|it| it.run.key.vm.is_none_or(|vm| !self.withheld.contains(&vm)));
             if reporting.is_empty() && !reports.is_empty() {
                 reporting.spawn(report(Arc::clone(&self.links), reports));
             }
@@ -76,9 +79,11 @@ impl ScheduleRunner {
             let set = core.desired();
             let vms = set.schedules.iter().flat_map(|schedule| schedule.vms.keys().copied());
             let owned = BTreeSet::from_iter(vms.filter(|vm| core.may_run_schedules(*vm)));
-            (owned, (set.version() != known).then(|| (set.version(), set.schedules.clone())))
+            let changed = (set.version() != known).then(|| (set.version(), set.schedules.clone()));
+            (owned, BTreeSet::from_iter(core.unconfirmed_takeovers()), changed)
         });
-        let (owned, changed) = read.await.ok()?;
+        let (owned, withheld, changed) = read.await.ok()?;
+        self.withheld = withheld;
         if let Some((synced, schedules)) = changed {
             let parsed = schedules.into_iter().filter_map(|it| match it.settings.times() {
                 Ok(times) => Some((it.id, (it, times))),

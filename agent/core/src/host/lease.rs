@@ -116,6 +116,11 @@ impl HostReconciler {
         self.site.asks_peers()
     }
 
+    /// Iterates over the VMs that this host has taken over, until the control plane confirms that.
+    pub fn unconfirmed_takeovers(&self) -> impl Iterator<Item = VmId> {
+        self.site.taken_vms().map(|(vm, _)| vm)
+    }
+
     /// Keeps a record of a request that was made on this host, for the cluster's audit log.
     pub fn record_request(&mut self, now: Duration, vm: Option<VmId>, message: &str) {
         self.site.record_event(now, SiteEventKind::LocalRequest, vm, message);
