@@ -6,4 +6,5 @@ mod job_log;
 mod outbox;
 pub(crate) mod restore;
 pub(crate) mod runner;
+pub(crate) mod search;
 mod server;

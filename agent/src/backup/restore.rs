@@ -6,6 +6,7 @@
 mod context;
 mod image;
 mod job;
+mod later;
 mod live;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use std::sync::{Arc, Weak};
 
 use context::{JobContext, JobInput};
 use novacron_agent_core::{HostReconciler, TaskOutcome};
+use novacron_daemon::clock;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, VmId};
@@ -21,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::search;
 use crate::storage::copy::DiskCopier;
 
 /// The event loop's interface to this host's restores.
@@ -42,6 +45,11 @@ impl Restorer {
 
     /// Starts and stops jobs to match the desired state, and passes their progress to `core`.
     pub(crate) fn sync(&mut self, core: &mut HostReconciler) {
+        for (vm, job) in &self.jobs {
+            if let Some(message) = job.later.lock().unreported.take() {
+                core.record_restore(clock::since_boot(), *vm, &message);
+            }
+        }
         let version = Some((core.generation(), core.report_version()));
         if std::mem::replace(&mut self.synced, version) != version {
             let mut obsolete = std::mem::take(&mut self.jobs);
@@ -49,7 +57,8 @@ impl Restorer {
                 let Some(restore) = vm.restore.as_deref() else { continue };
                 let all = &core.desired().repositories;
                 let access = all.iter().find(|it| it.id == restore.repository).cloned();
-                let input = JobInput { vm: vm.clone(), access };
+                let sources = search::sources(core.desired(), [vm]);
+                let input = JobInput { vm: vm.clone(), access, sources };
                 let job =
                     match obsolete.get(&vm.id).filter(|it| it.restore.id == restore.id).cloned() {
                         Some(job) => {

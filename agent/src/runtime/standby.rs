@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::VmId;
-use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVersion, DesiredVm};
 use novacron_protocol::wire::site::FailoverDisks;
 use tokio::sync::watch;
 
+use crate::backup::search::is_local;
 use crate::control::uplink::MemberBlobs;
 use crate::replication::ReplicaTimes;
 use crate::storage::images::ImageStore;
@@ -93,11 +93,6 @@ impl StandbyStock {
             std::future::pending::<()>().await;
         }
     }
-}
-
-/// Whether a restore from `repository` works without the uplink.
-fn is_local(repository: &RepositoryAccess) -> bool {
-    repository.is_in_site || !matches!(repository.location, RepositoryLocation::S3 { .. })
 }
 
 async fn download(

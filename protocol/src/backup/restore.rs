@@ -24,6 +24,10 @@ pub struct DesiredRestore {
     /// In a failover, the host and the epoch of the disks that the backup stands in for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_disks: Option<(HostId, u64)>,
+    /// In a takeover, the highest sequence number among the VM's backups that the control plane
+    /// knows, including damaged and deleted ones. The host prefers any backup beyond it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known_sequence: Option<u64>,
 }
 
 impl DesiredRestore {

@@ -242,6 +242,8 @@ pub enum SiteEventKind {
     RanTwice,
     /// The state of the site's UPS changed, or the host shuts down because of it.
     Ups,
+    /// The host restored a backup that the control plane did not choose.
+    Restored,
 }
 
 impl SiteReport {

@@ -102,6 +102,17 @@ impl Repository {
         Ok(self.ids(BACKUPS)?.into_iter().collect())
     }
 
+    /// Lists the ids of all complete backups, starting with the one that was stored last.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn list_newest_first(&self) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        self.visit_ids(BACKUPS, |id, modified_ms| found.push((modified_ms, id.to_owned())))?;
+        found.sort_unstable();
+        Ok(found.into_iter().rev().map(|(_, id)| id).collect())
+    }
+
     /// Reads a backup's manifest.
     ///
     /// # Errors

@@ -126,6 +126,11 @@ impl HostReconciler {
         self.site.record_event(now, SiteEventKind::LocalRequest, vm, message);
     }
 
+    /// Keeps a record that `vm` got the disks of a backup that the control plane did not choose.
+    pub fn record_restore(&mut self, now: Duration, vm: VmId, message: &str) {
+        self.site.record_event(now, SiteEventKind::Restored, Some(vm), message);
+    }
+
     /// Prepares the site for the exit of the agent. If the host `stays_up`, it asks for a lease of
     /// two minutes.
     pub fn begin_stop(&mut self, stays_up: bool) {

@@ -1,21 +1,23 @@
 //! The state that a restore's thread shares with the event loop, and its errors.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_protocol::VmId;
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore};
 use novacron_protocol::limits::RESTORE_ERROR_LEN_MAX;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::{ObjectId, VmId};
 use novacron_repository::RepositoryError;
 use novacron_repository::access::OpenError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::backup::search::{BackupSource, FoundBackup};
 use crate::disk::StorageError;
 use crate::hypervisor::HypervisorError;
 use crate::storage::copy::DiskCopier;
@@ -26,6 +28,19 @@ const STOP_POLL: Duration = Duration::from_millis(50);
 pub(super) struct JobInput {
     pub(super) vm: DesiredVm,
     pub(super) access: Option<RepositoryAccess>,
+    /// The repositories that may have a later backup of the VM.
+    pub(super) sources: Vec<BackupSource>,
+}
+
+/// A restore's use of backups that are newer than the planned one.
+#[derive(Debug, Default)]
+pub(super) struct LaterBackups {
+    /// The backup that the current attempt reads, unless that is the planned one.
+    pub(super) current: Option<FoundBackup>,
+    /// The repository and id of each backup that turned out to be damaged or deleted.
+    pub(super) unusable: BTreeSet<(ObjectId, ObjectId)>,
+    /// A message for the VM's events.
+    pub(super) unreported: Option<String>,
 }
 
 /// The inputs and progress of one restore.
@@ -38,6 +53,7 @@ pub(super) struct JobContext {
     pub(super) stopped: CancellationToken,
     /// Whether the guest may start.
     pub(super) is_usable: watch::Sender<bool>,
+    pub(super) later: Mutex<LaterBackups>,
     observed: Mutex<ObservedRestore>,
     changed: Arc<Notify>,
 }
@@ -58,6 +74,7 @@ impl JobContext {
             input: Mutex::new(input),
             stopped: CancellationToken::new(),
             is_usable: watch::Sender::new(false),
+            later: Mutex::default(),
             observed: Mutex::new(observed),
             changed: Arc::clone(changed),
         }

@@ -42,6 +42,10 @@ pub(super) fn run(job: &JobContext, throttle: &Throttle) {
         tracing::warn!(%vm, %error, "restore attempt failed");
         // Frees the space of partly written disks. The next attempt reports any error.
         let _ = files.install_restore(vm);
+        if job.reject_later(&error) {
+            delay = Duration::ZERO;
+            continue;
+        }
         let is_unchanged = files.committed_restore(vm).is_ok_and(|it| it != Some(job.restore.id));
         let may_end = match job.restore.purpose {
             RestorePurpose::InPlace | RestorePurpose::NewVm | RestorePurpose::MissingDisks => {
@@ -92,6 +96,7 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
             files.release_snapshots(vm.id, &*job.copier.hypervisor)?;
         }
         files.commit_restore(vm.id, restore.id, &disks, firmware)?;
+        job.confirm_later();
         installed = files.install_restore(vm.id)?;
     }
     if restore.live {
@@ -117,9 +122,11 @@ fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) ->
 }
 
 fn open_backup(job: &JobContext, throttle: &Throttle) -> RestoreResult<(Repository, Manifest)> {
-    let access = job.input.lock().access.clone().ok_or(RestoreError::NoAccess)?;
+    let planned = job.input.lock().access.clone().map(|access| (access, job.restore.manifest));
+    let later = job.choose_later().map(|backup| (backup.access, backup.id));
+    let (access, id) = later.or(planned).ok_or(RestoreError::NoAccess)?;
     let repository = novacron_repository::access::open(&access, Some(Arc::clone(throttle)))?;
-    let manifest = repository.manifest(&job.restore.manifest.to_string())?;
+    let manifest = repository.manifest(&id.to_string())?;
     Ok((repository, manifest))
 }
 

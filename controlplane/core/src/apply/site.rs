@@ -151,6 +151,7 @@ impl Transaction<'_> {
                 SiteEventKind::LocalRequest => EventKind::HostLocalRequest,
                 SiteEventKind::RanTwice => EventKind::VmRanTwice,
                 SiteEventKind::Ups => EventKind::HostUpsChanged,
+                SiteEventKind::Restored => EventKind::VmRestored,
             };
             // A host must not write into the history of another site's VM.
             let vm = event.vm.filter(|vm| self.vm(*vm).is_some_and(|vm| vm.status.has_been_on(id)));

@@ -538,6 +538,9 @@ impl Transaction<'_> {
             (true, Some(why)) => {
                 (EventKind::BootTestFailed, format!("{backup} failed its boot test: {why}"))
             }
+            (false, None) if restore.known_sequence.is_some() => {
+                (EventKind::VmRestored, format!("{vm} restored from {backup} or a later one"))
+            }
             (false, None) => (EventKind::VmRestored, format!("{vm} restored from {backup}")),
             (false, Some(why)) => {
                 (EventKind::VmRestoreFailed, format!("cannot restore {vm} from {backup}: {why}"))
@@ -564,6 +567,7 @@ fn restore_of(backup: &Backup, id: OperationId, purpose: RestorePurpose) -> Box<
         purpose,
         cancelled: false,
         lost_disks: None,
+        known_sequence: None,
     })
 }
 

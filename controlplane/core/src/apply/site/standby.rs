@@ -13,6 +13,7 @@ use novacron_protocol::{HostId, VmId};
 use super::SiteInputs;
 use crate::apply::transaction::Transaction;
 use crate::constraints::{colocation, platform};
+use crate::resources::backup::catalog::Backup;
 use crate::resources::host::Host;
 use crate::resources::site::Standby;
 use crate::resources::vm::Vm;
@@ -107,7 +108,11 @@ impl Transaction<'_> {
         let host = self.choose_standby(vm)?;
         let disks = match vm.spec.ha {
             _ if vm.spec.replicate.is_some() => FailoverDisks::Replica,
-            HaPolicy::Restore => FailoverDisks::Backup(self.restore_of_latest(vm)?),
+            HaPolicy::Restore => {
+                let mut restore = self.restore_of_latest(vm)?;
+                restore.known_sequence = self.known_sequence(vm);
+                FailoverDisks::Backup(restore)
+            }
             _ if self.are_disks_shared(vm) => FailoverDisks::Shared,
             _ => FailoverDisks::Fresh,
         };
@@ -122,6 +127,19 @@ impl Transaction<'_> {
         let pin = vm.status.pin.as_ref().filter(|_| !platform::keeps_pin(vm, host));
         let pin = pin.and_then(|_| self.pin_on(vm, host));
         Some(Standby { plan: FailoverPlan { partner: host.meta.id, disks, is_armed }, pin })
+    }
+
+    /// Returns the highest sequence number among the backups of `vm` in the catalog and the trash.
+    fn known_sequence(&self, vm: &Vm) -> Option<u64> {
+        // A backup enters the trash from the catalog, so a previous plan has counted it already.
+        let earlier = match vm.status.standby.as_ref().map(|it| &it.plan.disks) {
+            Some(FailoverDisks::Backup(restore)) => restore.known_sequence,
+            _ => {
+                let trashed = self.trash.entries().filter(|it| it.vm == Some(vm.meta.id));
+                trashed.filter_map(|it| it.backup.as_ref()?.sequence()).max()
+            }
+        };
+        self.backups_of(vm.meta.id).filter_map(Backup::sequence).max().max(earlier)
     }
 
     fn choose_standby(&self, vm: &Vm) -> Option<&Host> {

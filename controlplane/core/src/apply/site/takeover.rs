@@ -131,7 +131,7 @@ impl Transaction<'_> {
             _ if vm.spec.replicate.is_some() => "from its replica".to_owned(),
             Some(FailoverDisks::Backup(restore)) => {
                 match self.backup_at(restore.repository, restore.manifest) {
-                    Some(backup) => format!("from {backup}"),
+                    Some(backup) => format!("from {backup} or a later one"),
                     None => "from a backup".to_owned(),
                 }
             }

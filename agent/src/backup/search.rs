@@ -1,0 +1,181 @@
+//! Finds the backups of this host's VMs in their repositories, without the control plane's catalog.
+//!
+//! Each repository is read on its own thread, so that one that hangs hides no other.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use novacron_protocol::backup::catalog::BackupMetadata;
+use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
+use novacron_protocol::identity::project::DEFAULT_PROJECT;
+use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
+use novacron_protocol::wire::site::FailoverDisks;
+use novacron_protocol::{Name, ObjectId, VmId};
+use novacron_repository::access::{self, OpenError};
+use novacron_repository::{Manifest, RepositoryError};
+
+/// A repository, and the VMs whose backups may be taken from it.
+#[derive(Debug, Clone)]
+pub(crate) struct BackupSource {
+    pub(crate) access: RepositoryAccess,
+    /// The project of each VM.
+    projects: BTreeMap<VmId, String>,
+}
+
+/// The manifests that a search reads.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SearchScope {
+    /// Those that were stored after this one, or all of them.
+    After(Option<ObjectId>),
+    /// Only this one. The search ends when a repository has it.
+    Only(ObjectId),
+}
+
+/// A complete backup. Its data has not been checked.
+#[derive(Debug, Clone)]
+pub(crate) struct FoundBackup {
+    pub(crate) id: ObjectId,
+    pub(crate) access: RepositoryAccess,
+    pub(crate) metadata: BackupMetadata,
+}
+
+/// The result of [`search`].
+#[derive(Debug, Default)]
+pub(crate) struct SearchResult {
+    /// Newest first.
+    pub(crate) backups: Vec<FoundBackup>,
+    /// Says for each repository that was not read to its end why not.
+    pub(crate) problems: Vec<String>,
+}
+
+enum SearchEvent {
+    Found(Box<FoundBackup>),
+    /// The repository with this id was read, or failed with this error.
+    Ended(ObjectId, Option<String>),
+}
+
+/// Whether a restore from `repository` works without the uplink.
+pub(crate) fn is_local(repository: &RepositoryAccess) -> bool {
+    repository.is_in_site || !matches!(repository.location, RepositoryLocation::S3 { .. })
+}
+
+/// Returns the repositories that the schedules and failover plans of `vms` name. Any other may
+/// belong to another project, which could write a backup under the id of one of `vms`.
+pub(crate) fn sources<'a>(
+    set: &DesiredSet,
+    vms: impl IntoIterator<Item = &'a DesiredVm>,
+) -> Vec<BackupSource> {
+    let source = |access: &RepositoryAccess| BackupSource {
+        access: access.clone(),
+        projects: BTreeMap::new(),
+    };
+    let mut all = Vec::from_iter(set.repositories.iter().map(source));
+    for vm in vms {
+        let schedules = set.schedules.iter().filter(|it| it.vms.contains_key(&vm.id));
+        let mut own = Vec::from_iter(schedules.filter_map(|it| it.repository));
+        own.extend(vm.restore.as_ref().map(|restore| restore.repository));
+        if let Some(FailoverDisks::Backup(restore)) = vm.failover.as_ref().map(|it| &it.disks) {
+            own.push(restore.repository);
+        }
+        let project = vm.project.as_ref().map_or(DEFAULT_PROJECT, Name::as_str);
+        for source in all.iter_mut().filter(|it| own.contains(&it.access.id)) {
+            source.projects.insert(vm.id, project.to_owned());
+        }
+    }
+    all.retain(|source| !source.projects.is_empty());
+    all
+}
+
+/// Reads `sources`, starting with their newest backups. Blocks for at most `limit`.
+pub(crate) fn search(
+    sources: Vec<BackupSource>,
+    scope: SearchScope,
+    limit: Duration,
+) -> SearchResult {
+    let deadline = Instant::now() + limit;
+    let (events_tx, events_rx) = mpsc::channel();
+    let (mut result, mut pending) = (SearchResult::default(), BTreeMap::new());
+    for source in sources {
+        let (id, own_tx) = (source.access.id, events_tx.clone());
+        pending.insert(id, source.access.name.clone());
+        let spawned = thread::Builder::new().name("search".to_owned()).spawn(move || {
+            if let Some(ended) = source.read(scope, deadline, &own_tx).transpose() {
+                let _ = own_tx.send(SearchEvent::Ended(id, ended.err().map(|it| it.to_string())));
+            }
+        });
+        if let Err(error) = spawned {
+            let _ = events_tx.send(SearchEvent::Ended(id, Some(error.to_string())));
+        }
+    }
+    drop(events_tx);
+    while let Ok(event) = events_rx.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+    {
+        match event {
+            SearchEvent::Found(backup) => {
+                result.backups.push(*backup);
+                if matches!(scope, SearchScope::Only(_)) {
+                    return result;
+                }
+            }
+            SearchEvent::Ended(id, error) => {
+                if let Some((name, error)) = pending.remove(&id).zip(error) {
+                    result.problems.push(format!("cannot read repository {name}: {error}"));
+                }
+            }
+        }
+    }
+    let late =
+        |name: &Name| format!("repository {name} is unreachable, or too slow to read in full");
+    result.problems.extend(pending.values().map(late));
+    result.backups.sort_by_key(|backup| Reverse(backup.metadata.sequence()));
+    result
+}
+
+impl BackupSource {
+    /// Sends the backups in `scope`. Returns `None` if the `deadline` passes first.
+    fn read(
+        &self,
+        scope: SearchScope,
+        deadline: Instant,
+        events_tx: &mpsc::Sender<SearchEvent>,
+    ) -> Result<Option<()>, OpenError> {
+        let repository = access::open(&self.access, None)?;
+        let (ids, last) = match scope {
+            SearchScope::After(last) => (repository.list_newest_first()?, last),
+            SearchScope::Only(id) => (vec![id.to_string()], None),
+        };
+        let ids = ids.iter().filter_map(|id| id.parse::<ObjectId>().ok());
+        for id in ids.take_while(|id| Some(*id) != last) {
+            if Instant::now() >= deadline {
+                return Ok(None);
+            }
+            let manifest = match repository.manifest(&id.to_string()) {
+                Err(error) if is_unusable(&error) => continue,
+                other => other?,
+            };
+            if let Some(metadata) = self.own_metadata(&manifest) {
+                let backup = FoundBackup { id, access: self.access.clone(), metadata };
+                // The search may have ended.
+                let _ = events_tx.send(SearchEvent::Found(Box::new(backup)));
+            }
+        }
+        Ok(Some(()))
+    }
+
+    /// Returns the metadata of `manifest` if it belongs to one of the VMs.
+    fn own_metadata(&self, manifest: &Manifest) -> Option<BackupMetadata> {
+        let metadata = BackupMetadata::from_bytes(&manifest.metadata).ok()?;
+        let origin = &metadata.origin;
+        let is_own = !origin.is_volume
+            && self.projects.get(&origin.vm).is_some_and(|it| it == origin.project.as_str());
+        is_own.then_some(metadata)
+    }
+}
+
+/// Whether `error` says that a backup is damaged or deleted.
+pub(super) fn is_unusable(error: &RepositoryError) -> bool {
+    error.is_damage() || matches!(error, RepositoryError::BackupNotFound(_))
+}
