@@ -16,7 +16,9 @@ mod executor;
 mod input;
 mod journal_writer;
 mod lease;
+mod local_backups;
 mod local_client;
+mod local_vms;
 mod replica_tracker;
 mod reporter;
 mod saved_guest;
@@ -252,6 +254,11 @@ pub async fn run_with(
     let calls = HypervisorCalls::new(workers, inputs_tx.clone());
     let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
     let restorer = Restorer::new(copier.clone(), throttle.hook());
+    let local_backups = local_backups::LocalBackupService {
+        inputs_tx: inputs_tx.clone(),
+        copier: copier.clone(),
+        throttle: throttle.hook(),
+    };
     let mut executor =
         Executor::new(calls, copier, replica_store.clone(), &uplink, journal, outbound, restorer);
     if needs_images {
@@ -275,6 +282,7 @@ pub async fn run_with(
     // agent's saved state. The previous agent process may have exited between saving its state and
     // updating the list.
     lease.sync_protected(&core).map_err(lease_file_error)?;
+    local_backups.recover(&core);
     backups.recover(&core);
     tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
     let storage_pools = Arc::clone(files.dirs());
@@ -340,6 +348,7 @@ pub async fn run_with(
         queries_rx,
         migrations_rx,
         replication,
+        local_backups,
         backups: backups.clone(),
     };
     uplink.links().set_pacing(agent.pacing());
@@ -429,6 +438,7 @@ struct Agent {
     /// The local pools that are mounted.
     mounts_rx: watch::Receiver<BTreeSet<Option<Name>>>,
     replication: ReplicationTracker,
+    local_backups: local_backups::LocalBackupService,
     backups: BackupRunner,
 }
 

@@ -238,6 +238,9 @@ impl CommandLine {
         {
             return result;
         }
+        if let (Some(socket), Command::Backup(command)) = (invocation.local(), &self.command) {
+            return backup::local::run(&invocation, socket, command);
+        }
         match invocation.local() {
             Some(socket) => local::run(&invocation, socket, &self.command.local_requests()?),
             None => self.command.run(&invocation),
@@ -259,7 +262,8 @@ impl Command {
         requests.ok_or_else(|| {
             CliError::new("this command is not available with --local").hint(
                 "--local supports `vm list`, `start`, `stop`, `restart`, `pause`, `resume`, \
-                 `reset`, `console` and `vnc`, and `host list` and `confirm-down`",
+                 `reset`, `console` and `vnc`, `host list` and `confirm-down`, and `backup list` \
+                 and `restore`",
             )
         })
     }

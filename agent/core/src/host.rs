@@ -31,6 +31,7 @@ use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmT
 
 mod copies;
 mod lease;
+mod local_restore;
 mod poll;
 mod scheduled;
 mod shutdown;

@@ -23,6 +23,7 @@ mod drift;
 mod goal;
 mod handover;
 mod host_shutdown;
+mod local_restore;
 mod migration;
 mod progress;
 mod report;
@@ -43,7 +44,9 @@ use drift::DriftTracker;
 pub use handover::DestinationReadiness;
 use handover::Handover;
 use host_shutdown::HostShutdownStep;
+pub use local_restore::RestoreRejection;
 use novacron_protocol::Generation;
+use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::{OneShotAction, OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
@@ -86,6 +89,8 @@ pub struct VmReconciler {
     /// control plane expects no result.
     is_action_local: bool,
     scheduled_restart: Option<StopMode>,
+    /// The latest restore that a person on site has requested.
+    local_restore: Option<ObservedRestore>,
     retry: Option<RetryState>,
     attempts: u32,
     crashes: u32,
@@ -166,6 +171,7 @@ impl VmReconciler {
             action: None,
             is_action_local: false,
             scheduled_restart: None,
+            local_restore: None,
             action_failure: if was_interrupted { INTERRUPTED.to_owned() } else { String::new() },
             retry: None,
             attempts: 0,

@@ -8,6 +8,7 @@ mod image;
 mod job;
 mod later;
 mod live;
+pub(crate) mod local;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -54,7 +55,9 @@ impl Restorer {
         if std::mem::replace(&mut self.synced, version) != version {
             let mut obsolete = std::mem::take(&mut self.jobs);
             for (vm, _) in core.vms().filter(|(vm, _)| vm.target != TargetState::Absent) {
-                let Some(restore) = vm.restore.as_deref() else { continue };
+                // Both restores would write the same files.
+                let restore = vm.restore.as_deref().filter(|_| !core.is_restoring_locally(vm.id));
+                let Some(restore) = restore else { continue };
                 let all = &core.desired().repositories;
                 let access = all.iter().find(|it| it.id == restore.repository).cloned();
                 let sources = search::sources(core.desired(), [vm]);

@@ -5,7 +5,7 @@ use novacron_agent_core::site::HeldLease;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::site::register::TakeoverCause;
-use novacron_protocol::vm::{ConsoleKind, DisplayKind, StopMode, TargetState, VmState};
+use novacron_protocol::vm::{ConsoleKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::local::{LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm};
 use novacron_protocol::wire::site::SitePeer;
@@ -14,6 +14,8 @@ use novacron_protocol::{Name, VmId};
 use tokio::sync::oneshot;
 
 use super::calls::HypervisorCalls;
+use super::local_backups::{self, LocalBackupService};
+use super::local_vms::{find, vms};
 use crate::blocking;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
 use crate::storage::layout::VmFiles;
@@ -22,6 +24,7 @@ use crate::storage::layout::VmFiles;
 pub(super) struct LocalContext<'a> {
     pub(super) files: &'a VmFiles,
     pub(super) calls: &'a HypervisorCalls,
+    pub(super) backups: &'a LocalBackupService,
     pub(super) host: &'a Name,
     /// Who made the request, such as `with --local`.
     pub(super) origin: &'a str,
@@ -32,7 +35,7 @@ pub(super) struct LocalContext<'a> {
 /// target state that the control plane set for the VM.
 pub(super) fn handle(
     core: &mut HostReconciler,
-    LocalContext { files, calls, host, origin, uplink }: LocalContext<'_>,
+    LocalContext { files, calls, backups, host, origin, uplink }: LocalContext<'_>,
     now: std::time::Duration,
     request: LocalRequest,
     response_tx: oneshot::Sender<LocalResponse>,
@@ -93,6 +96,13 @@ pub(super) fn handle(
         },
         LocalRequest::Site => LocalResponse::Site(site(core, now, host, uplink)),
         LocalRequest::TakeOver { host } => take_over(core, now, origin, &host),
+        LocalRequest::Backups { vm } => match find(core, &vm) {
+            Some(vm) => return local_backups::list(core, vm.id, response_tx),
+            None => unknown(core, &vm),
+        },
+        LocalRequest::Restore { backup } => {
+            return backups.restore(core, backup, origin, response_tx);
+        }
     };
     // The client may have disconnected.
     let _ = response_tx.send(response);
@@ -221,26 +231,6 @@ fn tail(files: VmFiles, vm: VmId, bytes_max: u32, response_tx: oneshot::Sender<L
         };
         let _ = response_tx.send(response);
     });
-}
-
-fn vms(core: &HostReconciler) -> impl Iterator<Item = LocalVm> {
-    core.observed().map(|(vm, seen)| LocalVm {
-        id: vm.id,
-        name: vm.name.clone(),
-        state: seen.state,
-        target: vm.target,
-        overridden: core.local_override(vm.id).is_some(),
-        reason: seen.reason,
-        has_display: vm.spec.platform().display == DisplayKind::Vnc,
-    })
-}
-
-/// Finds a VM by id, or by name unless VMs of several projects have that name.
-fn find(core: &HostReconciler, text: &str) -> Option<LocalVm> {
-    vms(core).find(|vm| vm.id.to_string() == text).or_else(|| {
-        let mut named = vms(core).filter(|vm| vm.name.as_str() == text);
-        named.next().filter(|_| named.next().is_none())
-    })
 }
 
 fn unknown(core: &HostReconciler, text: &str) -> LocalResponse {

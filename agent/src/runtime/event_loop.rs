@@ -304,6 +304,7 @@ impl Agent {
                 let context = admin_requests::LocalContext {
                     files: &self.files,
                     calls: &self.executor.calls,
+                    backups: &self.local_backups,
                     host: &self.name,
                     origin: &origin,
                     uplink: self.diagnosis.describe(

@@ -324,7 +324,12 @@ impl Executor {
                 return HypervisorError::from(error).into_outcome();
             }
             let copied = match desired.origin {
-                DiskOrigin::Image => vms.run_blocking(&desired, check_disks).await,
+                DiskOrigin::Image => {
+                    vms.run_blocking(&desired, |vms, vm| {
+                        vms.finish_local_restore(vm).and_then(|()| check_disks(vms, vm))
+                    })
+                    .await
+                }
                 DiskOrigin::Recreated => Ok(TaskOutcome::Done),
                 DiskOrigin::Backup => Ok(restored.await),
                 DiskOrigin::Trash(entry, mode) => {

@@ -77,6 +77,11 @@ impl DiskCopier {
         claim
     }
 
+    /// Keeps clones from reading the disks of `vm`. Returns `None` if one is reading them.
+    pub(crate) fn exclude_clones(&self, vm: VmId) -> Option<DiskClaim> {
+        self.claims.clone_from(vm)
+    }
+
     /// Returns the modification time and size of each replicated file of `vm`. Comparing two
     /// results detects any change, including replacement by an older file.
     pub(crate) fn file_stamps(&self, vm: &DesiredVm) -> StorageResult<Vec<FileStamp>> {

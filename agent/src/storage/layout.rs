@@ -192,7 +192,7 @@ impl VmFiles {
             name: vm.domain_name().clone(),
             revision: vm.revision,
             epoch: vm.epoch,
-            rollbacks: vm.rollbacks,
+            rollbacks: self.rollback_stamp(vm)?,
             hardware_version: vm.hardware_version(),
             cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
             memory_max: spec.memory_limit(),

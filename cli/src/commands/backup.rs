@@ -2,6 +2,7 @@
 
 mod catalog;
 mod files;
+pub(super) mod local;
 mod location;
 mod offline;
 pub(super) mod repository;

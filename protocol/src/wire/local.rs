@@ -5,9 +5,11 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backup::catalog::BackupConsistency;
+use crate::backup::restore::ObservedRestore;
 use crate::vm::{ConsoleKind, StopMode, TargetState, VmState};
 use crate::wire::uplink::LocalUplink;
-use crate::{Bounded as _, Millis, Name, VmId};
+use crate::{Bounded as _, Millis, Name, ObjectId, UtcTime, VmId};
 
 /// A request to the agent's admin socket. `vm` is a VM id or name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +52,15 @@ pub enum LocalRequest {
     TakeOver {
         host: String,
     },
+    /// Lists a VM's backups in those of its repositories that the host can reach.
+    Backups {
+        vm: String,
+    },
+    /// Replaces the disks of the stopped VM that `backup` belongs to. The agent responds when the
+    /// restore has begun; see [`LocalVm::restore`].
+    Restore {
+        backup: ObjectId,
+    },
 }
 
 /// A response from the agent's admin socket.
@@ -63,6 +74,25 @@ pub enum LocalResponse {
     Site(LocalSite),
     /// The VMs that this host is starting after a takeover.
     TakenOver(Vec<Name>),
+    Backups(LocalBackups),
+}
+
+/// The backups of a VM that its host has found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalBackups {
+    /// Newest first.
+    pub items: Vec<LocalBackup>,
+    /// Why the list may be incomplete.
+    pub problems: Vec<String>,
+}
+
+/// A backup as its repository describes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalBackup {
+    pub id: ObjectId,
+    pub repository: Name,
+    pub taken_at: UtcTime,
+    pub consistency: BackupConsistency,
 }
 
 /// The agent's view of its site.
@@ -108,6 +138,9 @@ pub struct LocalVm {
     /// Whether the VM has a VNC display.
     #[serde(default)]
     pub has_display: bool,
+    /// The latest [`LocalRequest::Restore`] since the agent started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<ObservedRestore>,
 }
 
 /// Request body of `POST /vms/{vm}/stop` and `/restart`. An empty body selects the defaults.

@@ -14,6 +14,7 @@ impl HostReconciler {
         self.vm(vm).is_some_and(|(vm, phase)| {
             !matches!(phase, Absent | Preparing | Prepared | Removed)
                 && vm.origin == DiskOrigin::Image
+                && !self.is_restoring_locally(vm.id)
                 && vm.migration_role.is_resident()
                 && vm.target != TargetState::Absent
         })

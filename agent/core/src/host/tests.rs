@@ -1,6 +1,7 @@
 //! Example-based and property tests of the host reconciler.
 
 mod drift;
+mod local_restore;
 mod scheduled;
 mod shutdown;
 mod storage;

@@ -11,6 +11,8 @@ use super::{HOST_SHUTDOWN, NO_LEASE, VmReconciler};
 
 /// Reason reported for a guest that the hypervisor has paused.
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
+/// Reason reported during a restore that the control plane did not request.
+const RESTORING: &str = "a person on site is restoring a backup";
 
 impl VmReconciler {
     pub fn observed(&self) -> ObservedVm {
@@ -21,6 +23,7 @@ impl VmReconciler {
             missing_disks.extend(ROOT_DISK.parse::<Name>());
         }
         let (state, reason) = match &self.retry {
+            _ if self.is_restoring_locally() => (self.reported_state, RESTORING),
             Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
             _ if self.reported_state == VmState::Paused && self.is_starting_up => {
                 (VmState::Preparing, "the hypervisor is starting the guest")

@@ -32,7 +32,7 @@ impl VmReconciler {
         is_ready
     }
 
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         let has_action = self.action.is_some() || self.next_action().is_some();
         self.host_shutdown.is_none()
             && self.is_sole_owner()

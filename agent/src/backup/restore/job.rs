@@ -66,7 +66,11 @@ pub(super) fn run(job: &JobContext, throttle: &Throttle) {
     }
 }
 
-fn attempt(job: &JobContext, throttle: &Throttle, live: &mut LiveRestore<'_>) -> RestoreResult<()> {
+pub(super) fn attempt(
+    job: &JobContext,
+    throttle: &Throttle,
+    live: &mut LiveRestore<'_>,
+) -> RestoreResult<()> {
     let (files, restore) = (&job.copier.vms, &job.restore);
     let vm = job.input.lock().vm.clone();
     let mut installed = files.install_restore(vm.id)?;

@@ -159,5 +159,7 @@ fn is_allowed(request: &LocalRequest) -> bool {
             | LocalRequest::Start { .. }
             | LocalRequest::Stop { .. }
             | LocalRequest::TakeOver { .. }
+            | LocalRequest::Backups { .. }
+            | LocalRequest::Restore { .. }
     )
 }

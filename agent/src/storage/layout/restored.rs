@@ -28,6 +28,10 @@ const RECORD: &str = "restore";
 const RECORD_FORMAT: u16 = 1;
 const STAGED: &str = "restoring";
 const REPLACED: &str = "replaced";
+/// Holds the id of a running restore that is not in the desired state, so that nothing resumes it.
+const LOCAL_MARKER: &str = "local-restore";
+/// Holds the id of the latest such restore that has replaced the disks.
+const LOCAL_LATEST: &str = "locally-restored";
 
 /// A disk of a VM that can receive a disk of a backup.
 #[derive(Debug)]
@@ -101,6 +105,40 @@ impl VmFiles {
         let disks =
             disks.iter().map(|it| (it.stored.pool.clone(), it.stored.key.file.clone())).collect();
         self.save_restore(vm, &RestoreRecord { id, disks, firmware, is_installed: false })
+    }
+
+    /// Durably records that [`Self::finish_local_restore`] must run before the VM starts.
+    pub(crate) fn begin_local_restore(&self, vm: VmId, id: OperationId) -> io::Result<()> {
+        files::make_dir(&self.of(vm))?;
+        files::replace(&self.of(vm).join(LOCAL_MARKER), id.as_bytes(), Fsync::Yes)
+    }
+
+    /// Leaves the VM with all of its old disks or all of its new ones, after a restore that was
+    /// requested on this host. Idempotent.
+    pub(crate) fn finish_local_restore(&self, vm: &DesiredVm) -> StorageResult<()> {
+        let marker = self.of(vm.id).join(LOCAL_MARKER);
+        let begun = files::optional(fs::read(&marker)).map_err(disk)?;
+        // A restore in the desired state does the same by itself.
+        let Some(begun) = begun.filter(|_| vm.restore.is_none()) else { return Ok(()) };
+        self.install_restore(vm.id)?;
+        let committed = self.committed_restore(vm.id).map_err(disk)?;
+        if committed.is_some_and(|id| id.as_bytes().as_slice() == begun.as_slice()) {
+            files::replace(&self.of(vm.id).join(LOCAL_LATEST), &begun, Fsync::Yes).map_err(disk)?;
+        }
+        if let Err(error) = self.trash_replaced(vm, true) {
+            // The VM can run meanwhile, and its next start tries again.
+            tracing::warn!(vm = %vm.id, %error, "cannot move the replaced disks to the trash");
+            return Ok(());
+        }
+        files::remove(&marker).map_err(disk)
+    }
+
+    /// Returns a number that changes whenever the VM's disks go back in time. The control plane
+    /// does not count the restores that were requested on this host.
+    pub(super) fn rollback_stamp(&self, vm: &DesiredVm) -> StorageResult<u32> {
+        let id = files::optional(fs::read(self.of(vm.id).join(LOCAL_LATEST))).map_err(disk)?;
+        let random = id.as_deref().and_then(|id| id.last_chunk::<4>().copied());
+        Ok(vm.rollbacks ^ random.map_or(0, u32::from_le_bytes))
     }
 
     /// Returns the id of the VM's latest committed restore.
@@ -294,5 +332,28 @@ mod tests {
 
         vms.save_nvram(vm.id, b"newer").unwrap();
         assert_eq!(installed(), ["new", "new", "newer"]);
+    }
+
+    #[test]
+    fn interrupted_local_restore_is_undone_or_completed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (vms, mut vm) = (vm_files(dir.path()), desired_vm(1));
+        vm.spec.disks = vec![DataDisk::new("a".parse().unwrap(), ByteCount::mib(1))];
+        let disks = vms.restorable_disks(&vm).unwrap();
+        let path = |disk: &PoolDisk| disk.location().file().unwrap().to_owned();
+        let (current, staged) = (path(&disks[0].stored), path(&disks[0].staged()));
+        fs::write(&current, "old").unwrap();
+        for (is_committed, expected) in [(false, "old"), (true, "new")] {
+            let id = OperationId::from_uuid(uuid::Uuid::from_u128(1));
+            vms.begin_local_restore(vm.id, id).unwrap();
+            fs::write(&staged, "new").unwrap();
+            if is_committed {
+                vms.commit_restore(vm.id, id, &disks, None).unwrap();
+            }
+            vms.finish_local_restore(&vm).unwrap();
+            assert_eq!(fs::read_to_string(&current).unwrap(), expected);
+            assert!(!staged.exists());
+            assert_eq!(vms.rollback_stamp(&vm).unwrap() != 0, is_committed);
+        }
     }
 }

@@ -75,6 +75,18 @@ pub(crate) struct RestoreArgs {
     detach: Detach,
 }
 
+impl RestoreArgs {
+    /// Returns the backup, whether to start the VM and whether to wait, if `--local` supports the
+    /// options.
+    pub(super) fn for_local(&self) -> Option<(&str, bool, Detach)> {
+        let is_supported = self.in_place
+            && self.disks.is_empty()
+            && !self.live
+            && !(self.start && self.detach.is_set());
+        is_supported.then_some((self.backup.as_str(), self.start, self.detach))
+    }
+}
+
 pub(super) fn run(invocation: &Invocation, command: RestoreCommand) -> CliResult {
     match command {
         RestoreCommand::Restore(args) => restore(invocation, args),

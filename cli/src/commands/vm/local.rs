@@ -44,6 +44,7 @@ pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalReque
         (value, LocalResponse::Site(found)) => {
             invocation.output.print(&value["site"], site(invocation, &found))
         }
+        (_, LocalResponse::Backups(_)) => Err(unexpected()),
         (value, LocalResponse::TakenOver(vms)) => {
             let names = Vec::from_iter(vms.iter().map(Name::as_str));
             let text = match names.is_empty() {
@@ -79,6 +80,11 @@ pub(crate) fn send(socket: &Path, request: &LocalRequest) -> CliResult<(Value, L
     let response = serde_json::from_value(value.clone())
         .map_err(|error| CliError::new(format!("cannot parse the agent's response: {error}")))?;
     Ok((value, response))
+}
+
+/// The error for a response that does not answer the request.
+pub(crate) fn unexpected() -> CliError {
+    CliError::new("the agent's response does not fit the request")
 }
 
 /// Polls until the VM has stopped or failed.
@@ -188,7 +194,12 @@ fn list(invocation: &Invocation, vms: &[LocalVm]) -> String {
             Cell::new(vm.state),
             wanted,
             Cell::dim(vm.id),
-            Cell::new(&vm.reason),
+            match vm.restore.as_ref().and_then(|it| it.error.as_ref()) {
+                Some(error) if vm.reason.is_empty() => {
+                    Cell::new(format!("the last restore failed: {error}"))
+                }
+                _ => Cell::new(&vm.reason),
+            },
         ]);
     }
     invocation.output.table_or(&table, "this host has no VMs")
