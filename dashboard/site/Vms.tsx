@@ -6,6 +6,18 @@ import { usePhoneLayout } from "~/lib/hooks";
 import { Button, ConfirmDialog, Notice, Section, StateBadge, Table, toast } from "~/ui";
 import { hasConsole, type LocalSite, type LocalVm, startVm, stopVm } from "./agent";
 import { ConsoleDialog } from "./ConsoleDialog";
+import { RestoreDialog } from "./RestoreDialog";
+
+const isRestoring = (vm: LocalVm) => vm.restore?.has_ended === false;
+const mayRestore = (vm: LocalVm) =>
+  vm.target === "stopped" && vm.state === "stopped" && !isRestoring(vm);
+
+function note({ restore, reason, state }: LocalVm) {
+  if (!restore) return reason;
+  if (!restore.has_ended) return `Restoring a backup: ${restore.percent}%`;
+  if (restore.error) return reason || `The last restore failed: ${restore.error}`;
+  return reason || (state === "stopped" ? "The last restore succeeded" : "");
+}
 
 function StopDialog({ vm, onClose }: { vm: LocalVm; onClose: () => void }) {
   // A guest that was already asked to shut down can only be forced.
@@ -32,6 +44,7 @@ function StopDialog({ vm, onClose }: { vm: LocalVm; onClose: () => void }) {
 /** Lists the VMs. Their states are unknown while the hypervisor does not answer. */
 export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
   const [stopping, setStopping] = useState<LocalVm>();
+  const [restoring, setRestoring] = useState<LocalVm>();
   const [viewedId, setViewedId] = useState<string>();
   const viewed = vms.find((vm) => vm.id === viewedId);
   const phone = usePhoneLayout();
@@ -48,6 +61,11 @@ export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
       {vm.target !== "running" && (
         <Button small aria-label={`Start ${vm.name}`} onClick={() => start.mutate(vm)}>
           Start
+        </Button>
+      )}
+      {mayRestore(vm) && (
+        <Button small aria-label={`Restore ${vm.name}`} onClick={() => setRestoring(vm)}>
+          Restore
         </Button>
       )}
       {(vm.target !== "stopped" || vm.state !== "stopped") && (
@@ -84,11 +102,12 @@ export function Vms({ site, vms }: { site: LocalSite; vms: LocalVm[] }) {
             cell: (vm) => <StateBadge state={site.is_hypervisor_ready ? vm.state : "unknown"} />,
           },
           { header: "Should be", width: 110, secondary: true, cell: (vm) => vm.target },
-          { header: "Note", secondary: true, cell: (vm) => vm.reason },
+          { header: "Note", secondary: !vms.some((vm) => vm.restore), cell: note },
           { header: "Actions", width: phone ? undefined : 200, cell: buttons },
         ]}
       />
       {stopping && <StopDialog vm={stopping} onClose={() => setStopping(undefined)} />}
+      {restoring && <RestoreDialog vm={restoring} onClose={() => setRestoring(undefined)} />}
       {viewed && <ConsoleDialog vm={viewed} onClose={() => setViewedId(undefined)} />}
     </Section>
   );

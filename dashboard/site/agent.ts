@@ -11,6 +11,15 @@ export interface LocalVm {
   target: string;
   reason: string;
   has_display: boolean;
+  /** The latest restore that was requested on this host since its agent started. */
+  restore?: { percent: number; has_ended: boolean; error: string | null };
+}
+
+/** A backup as its repository describes it. */
+export interface LocalBackup {
+  id: string;
+  repository: string;
+  taken_at: string;
 }
 
 /** Another host of the site. */
@@ -91,6 +100,15 @@ export const startVm = (vm: LocalVm) => send({ start: { vm: vm.id } });
 /** Asks for a stop. It returns before the VM is off. */
 export const stopVm = (vm: LocalVm, mode: "graceful" | "force") =>
   send({ stop: { vm: vm.id, how: { mode } } });
+
+/** Lists the VM's backups, newest first, and the reasons why some may be missing. */
+export async function listBackups(vm: LocalVm) {
+  type Found = { backups: { items: LocalBackup[]; problems: string[] } };
+  return (await send<Found>({ backups: { vm: vm.id } })).backups;
+}
+
+/** Asks for a restore in place. It returns before the disks are replaced. */
+export const restoreBackup = (backup: LocalBackup) => send({ restore: { backup: backup.id } });
 
 /** Declares a host to be off, and returns the names of the VMs that this host is starting. */
 export async function takeOver(peer: LocalPeer): Promise<string[]> {
