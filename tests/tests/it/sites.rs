@@ -1,5 +1,6 @@
 //! A shop behind NAT keeps its HA VMs running, and fails over, with and without its uplink.
 
+mod backups;
 mod page;
 mod power;
 mod witness;
