@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
+use novacron_controlplane_core::command::{FailoverScope, HostCommand, SiteCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::vm::Vm;
@@ -31,7 +31,7 @@ fn settle(lab: &mut Fixture, fleet: &mut FleetController, now: Duration) -> Vec<
     let mut all = Vec::new();
     for _ in 0..10 {
         let commands = fleet.reconcile(now, lab.clock(), &lab.state);
-        if commands.is_empty() {
+        if commands.is_empty() && !lab.inform_former_standby_hosts() {
             return all;
         }
         for command in commands {
@@ -344,6 +344,7 @@ fn failover_assigns_remaining_capacity_by_priority() {
         lab.report(n, VmState::Running, "").unwrap();
     }
     lab.add_host(3, 4, 8);
+    let_all_vote(&mut lab);
     for n in 1..=2 {
         confirm_down(&mut lab, n);
     }
@@ -371,7 +372,14 @@ fn with_user_data_on(withheld: u128) -> Fixture {
         lab.apply(VmCommand::Place { vm: vm(n), host: host(home) }).unwrap();
         lab.report(n, VmState::Running, "").unwrap();
     }
+    let_all_vote(&mut lab);
     lab
+}
+
+fn let_all_vote(lab: &mut Fixture) {
+    let voters = lab.state.hosts().map(|host| host.meta.id).collect();
+    lab.apply(Command::Site(SiteCommand::SetVoters { site: "default".to_owned(), voters }))
+        .unwrap();
 }
 
 fn settle_without_key(lab: &mut Fixture, key: u32) -> Vec<Command> {
@@ -402,6 +410,7 @@ fn failover_and_placement_take_a_smaller_host_that_needs_no_locked_key() {
     for (key, destination) in [(1, 3), (2, 2)] {
         let mut lab = with_user_data_on(2);
         lab.add_host(3, 4, 4);
+        let_all_vote(&mut lab);
         confirm_down(&mut lab, 1);
         lab.create_vm(3, "web").unwrap();
         settle_without_key(&mut lab, key);

@@ -63,7 +63,7 @@ fn lab(hosts: u128) -> (Fixture, FleetController) {
 fn settle(lab: &mut Fixture, fleet: &mut FleetController, now: Duration) {
     loop {
         let commands = fleet.reconcile(now, lab.clock(), &lab.state);
-        if commands.is_empty() {
+        if commands.is_empty() && !lab.inform_former_standby_hosts() {
             return;
         }
         for command in commands {

@@ -6,12 +6,13 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{HostCommand, SiteCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::store::Manifest;
+use novacron_protocol::ByteCount;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::network::{NetworkLink, NetworkSpec};
 use novacron_protocol::site::register::{
     Ballot, LeaseRecord, LeaseStatus, Proposal, RecordVersion, Voter, VoterId,
 };
-use novacron_protocol::vm::{HaPolicy, VmState};
+use novacron_protocol::vm::{DataDisk, HaPolicy, VmState};
 use novacron_protocol::{Digest, ImageId, Labels, Millis, ObjectId};
 
 use crate::fixture::{Fixture, host, id, image, name, new_vm, operation, vm};
@@ -87,6 +88,7 @@ fn a_drain_stays_in_the_site_unless_the_vm_may_leave_it() {
 fn a_replica_and_its_standby_host_are_in_the_site_of_the_vm() {
     let (mut lab, mut new) = (two_shops(), new_vm(1, "till"));
     (new.spec.ha, new.spec.replicate) = (HaPolicy::Restart, "15m".parse().ok());
+    new.spec.disks = vec![DataDisk::new("data".parse().unwrap(), ByteCount::gib(1))];
     lab.apply(VmCommand::Create(new)).unwrap();
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
