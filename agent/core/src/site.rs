@@ -14,6 +14,7 @@ mod bmc;
 pub mod consensus;
 mod contact;
 mod holder;
+mod offers;
 mod standby;
 mod state;
 #[cfg(test)]
@@ -106,6 +107,8 @@ pub(crate) struct SiteMember {
     answers: BTreeMap<VoterId, VoterAnswer>,
     /// When each peer last asked for a lease.
     asked_at: BTreeMap<HostId, Duration>,
+    /// The version of each peer's record, by its latest request for a lease.
+    announced: BTreeMap<HostId, RecordVersion>,
     /// When each peer last sent any message.
     heard_at: BTreeMap<HostId, Duration>,
     /// The generation of the desired set that the peers require of this host.
@@ -155,6 +158,7 @@ impl SiteMember {
             is_dirty: false,
             answers: BTreeMap::new(),
             asked_at: BTreeMap::new(),
+            announced: BTreeMap::new(),
             heard_at: BTreeMap::new(),
             fence: Generation(0),
             is_confirmed: options.inherited.is_confirmed,
@@ -318,6 +322,7 @@ impl SiteMember {
             self.renew(now, site);
         }
         let mut time = Deadlines { now, next: self.next_renewal };
+        self.review_offers(site);
         self.confirm(&mut time, site);
         self.update_own_record(&mut time, site);
         self.watch_peers(&mut time, site);
@@ -433,6 +438,7 @@ impl SiteMember {
         if !request.is_probe {
             self.asked_at.insert(peer, now);
         }
+        self.announced.insert(peer, request.version);
         self.is_dirty |= self.notes.declared_off.remove(&peer);
         let known = self.consensus.record(peer);
         let needs_record = known.is_none_or(|known| known.version < request.version)
@@ -474,6 +480,7 @@ impl SiteMember {
             return false;
         }
         self.note_awaited(&reply);
+        self.close_offers(peer, &reply);
         // Only the fencer can enforce a lease while the agent hangs.
         let is_granted = reply.is_granted && self.is_fencer_running;
         if is_granted {
@@ -662,9 +669,10 @@ impl SiteMember {
         self.notes.declared_off.contains(&peer) || site.peer(peer).is_none_or(|peer| peer.is_down)
     }
 
-    /// The standby hosts of this host's VMs.
+    /// The hosts that may have taken VMs of this host over.
     fn standby_hosts(&self) -> BTreeSet<HostId> {
-        self.vms.owned.values().map(|(vm, _)| vm.standby).collect()
+        let owned = self.vms.owned.values().map(|(vm, _)| vm);
+        owned.chain(self.notes.open_offers.values()).map(|vm| vm.standby).collect()
     }
 }
 

@@ -8,7 +8,9 @@
 //! - The standby host must know that the peer would wait for it. It does once the peer has granted its
 //!   current lease, and until it restarts or that lease is revoked.
 //! - An answer of the BMC is dropped if the peer was heard after the question.
-//! - The site has no third host, to which the VMs could have moved unnoticed.
+//! - The site has no third host.
+//! - The peer keeps each VM until the standby host knows that it is no longer offered (see `offers`).
+//!   A standby host that was excused from that first catches up with the peer's record.
 
 use std::time::Duration;
 
@@ -63,6 +65,9 @@ impl SiteMember {
     pub(super) fn review_awaited(&mut self) {
         let own = self.consensus.record(self.options.host);
         self.is_awaited &= own.is_some_and(|it| it.is_active() && it.version.term > 0);
+        if !self.is_awaited {
+            self.announced.clear();
+        }
     }
 
     fn depends_on_bmc(&self, now: Duration, site: &DesiredSite, peer: &SitePeer) -> bool {
@@ -72,6 +77,7 @@ impl SiteMember {
         self.heard_at.get(&peer.id).is_some_and(|at| now >= *at + lease)
             && self.is_awaited
             && record.voters.len() == 1
+            && self.announced.get(&peer.id).is_some_and(|it| *it <= record.version)
             && !self.assigned.disarmed
             // A host that has just booted does not know what the peer has taken from it.
             && self.may_start(now)
@@ -183,8 +189,23 @@ mod tests {
         member.consensus.record(host(1)).unwrap().clone()
     }
 
-    /// Has host 2 grant the current lease of host 1.
+    /// Has host 2 ask for a lease, under the record with that `term`.
+    fn hear_request(member: &mut SiteMember, now: Duration, term: u64) {
+        let version = RecordVersion { incarnation: 0, term };
+        let request = Renewal { run: 2, sent: now.into(), version, is_probe: false };
+        assert!(member.handle_message(now, VoterId::Host(host(2)), SiteMessage::Renew(request)));
+    }
+
+    /// Makes the decisions that are due, and completes the write to the journal.
+    fn settle(member: &mut SiteMember, now: Duration) {
+        member.step(now);
+        member.poll_write();
+        member.handle_stored();
+    }
+
+    /// Has host 2 ask for a lease, and grant the current one of host 1.
     fn hear_peer(member: &mut SiteMember, now: Duration) {
+        hear_request(member, now, 0);
         let version = own_record(member).version;
         let reply = RenewalReply {
             request: Renewal { run: 1, sent: now.into(), version, is_probe: false },
@@ -215,6 +236,36 @@ mod tests {
         hear_peer(&mut member, at(201));
         assert_eq!(member.bmcs_to_ask(at(210)).len(), 1);
         assert!(member.handle_peer_off(at(210), host(2), at(200)).is_empty());
+    }
+
+    #[test]
+    fn no_bmc_is_asked_about_a_record_that_is_known_to_be_outdated() {
+        let mut member = booted(&[2], false, true);
+        hear_peer(&mut member, at(100));
+        hear_request(&mut member, at(101), 1);
+        assert!(member.bmcs_to_ask(at(200)).is_empty());
+    }
+
+    #[test]
+    fn withdrawn_offer_stays_open_until_the_standby_host_has_heard_of_that() {
+        for has_bmc in [false, true] {
+            let mut member = booted(&[2], true, has_bmc);
+            hear_peer(&mut member, at(100));
+            member.handle_vms(LocalVms::default());
+            settle(&mut member, at(200));
+            assert!(own_record(&member).vms.is_empty());
+
+            let options = SiteOptions::new(host(1), 3, Timestamp(0));
+            let mut rebooted = SiteMember::new(at(0), options, Arc::clone(&member.stored));
+            rebooted.handle_assigned(Arc::clone(&member.assigned));
+            settle(&mut rebooted, at(200));
+            assert_eq!(rebooted.is_offered(vm_id(1), 0), has_bmc);
+            assert_eq!(rebooted.may_start(at(200)), !has_bmc);
+
+            hear_peer(&mut member, at(201));
+            settle(&mut member, at(201));
+            assert!(!member.is_offered(vm_id(1), 0));
+        }
     }
 
     #[test]

@@ -55,7 +55,9 @@ impl SiteMember {
             .into_iter()
             .flatten()
             .flat_map(|own| own.pending().into_iter().chain([&own.record]));
+        let mut notes = [&self.stored.notes, &self.notes].into_iter();
         records.any(|it| it.vms.get(&vm).is_some_and(|vm| (vm.host, vm.epoch) == (host, epoch)))
+            || notes.any(|it| it.open_offers.get(&vm).is_some_and(|vm| vm.epoch == epoch))
     }
 
     /// Tells the peers that the agent is about to exit. If the host `stays_up`, also asks for a
@@ -112,6 +114,7 @@ impl SiteMember {
         // a BMC has no person behind it who would keep this host off until then.
         let is_informed = !self.notes.has_unverified_vms
             && !site.has_bmc
+            && self.notes.open_offers.is_empty()
             && self.answers.values().any(|answer| time.now < answer.contact.until);
         let mut silent = self.standby_hosts();
         silent.retain(|peer| !self.answers.contains_key(&VoterId::Host(*peer)));
@@ -181,7 +184,8 @@ impl SiteMember {
         current: &LeaseRecord,
     ) -> Vec<Voter> {
         let mut voters = vec![self.consensus.voter()];
-        if !self.vms.needs_voters || self.assigned.disarmed {
+        if !self.vms.needs_voters || self.assigned.disarmed || self.has_unanswered_offers(time.now)
+        {
             return voters;
         }
         let peers = site.peers.iter().filter(|peer| peer.is_voter && !peer.is_down);
