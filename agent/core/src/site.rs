@@ -194,6 +194,7 @@ impl SiteMember {
     /// Follows a desired set that is in the journal.
     pub(crate) fn handle_assigned(&mut self, assigned: Arc<DesiredSet>) {
         self.assigned = assigned;
+        self.keep_untold_takeovers();
         let (assigned, host) = (&self.assigned, self.options.host);
         let before = (self.notes.takeovers.len(), self.consensus.registers().len());
         self.notes.takeovers.retain(|vm, takeover| is_news(assigned, *vm, takeover));
@@ -447,8 +448,12 @@ impl SiteMember {
             let decided = SiteMessage::Decided(newer.clone().into());
             self.send_when_stored(VoterId::Host(peer), decided);
         }
-        let shared =
-            self.notes.takeovers.iter().filter(|(_, it)| [it.host, it.standby].contains(&peer));
+        let untold =
+            self.notes.untold.iter().filter(|(vm, it)| {
+                !self.notes.takeovers.contains_key(*vm) && self.is_untold(**vm, it)
+            });
+        let all = self.notes.takeovers.iter().chain(untold);
+        let shared = all.filter(|(_, it)| [it.host, it.standby].contains(&peer));
         let reply = RenewalReply {
             request,
             installation: self.notes.installation,

@@ -64,7 +64,7 @@ pub struct RenewalReply {
     pub is_leaving: bool,
     /// See [`SitePeer::fence`].
     pub fence: Generation,
-    /// The takeovers between the two hosts that the control plane has not confirmed.
+    /// The takeovers between the two hosts that the control plane or the holder may not know of.
     pub takeovers: Vec<(VmId, Ownership)>,
 }
 

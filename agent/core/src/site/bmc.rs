@@ -231,6 +231,36 @@ mod tests {
     }
 
     #[test]
+    fn peer_hears_of_a_takeover_although_the_control_plane_does_not_hold_it_off() {
+        let mut member = booted(&[2], false, true);
+        hear_peer(&mut member, at(100));
+        assert_eq!(member.handle_peer_off(at(106), host(2), at(105)), [vm_id(2)]);
+        let mut vm = desired_vm(2);
+        vm.epoch = member.notes.takeovers[&vm_id(2)].epoch;
+        let site = Some(Box::new(site(true)));
+        member.handle_assigned(Arc::new(DesiredSet {
+            site,
+            vms: vec![vm],
+            ..DesiredSet::default()
+        }));
+        settle(&mut member, at(110));
+        assert!(member.takeovers().is_empty());
+
+        let told = |member: &mut SiteMember, term| {
+            while member.poll_message().is_some() {}
+            hear_request(member, at(200), term);
+            std::iter::from_fn(|| member.poll_message()).find_map(|(_, message)| match message {
+                SiteMessage::Renewed(reply) => Some(reply.takeovers.len()),
+                _ => None,
+            })
+        };
+        assert_eq!(told(&mut member, 0), Some(1));
+        let next = member.consensus.record(host(2)).unwrap().successor();
+        member.learn(&LeaseRecord { vms: [].into(), ..next });
+        assert_eq!(told(&mut member, 1), Some(0));
+    }
+
+    #[test]
     fn off_is_dropped_if_the_peer_was_heard_after_the_question() {
         let mut member = booted(&[2], false, true);
         hear_peer(&mut member, at(201));

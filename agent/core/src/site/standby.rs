@@ -1,5 +1,6 @@
 //! The decisions of a host about the leases of its peers: when to revoke one, and what to claim.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +58,22 @@ impl SiteMember {
         let claims = record.map(|record| self.claims(now, record, cause)).unwrap_or_default();
         self.merge(claims.clone());
         Ok(claims.into_iter().map(|(vm, _)| vm).collect())
+    }
+
+    /// Updates the takeovers to tell their former hosts of. Call it before forgetting any.
+    pub(super) fn keep_untold_takeovers(&mut self) {
+        let all = self.notes.untold.iter().chain(&self.notes.takeovers);
+        let kept = all.filter(|(vm, it)| self.is_untold(**vm, it));
+        let untold = BTreeMap::from_iter(kept.map(|(vm, it)| (*vm, *it)));
+        self.is_dirty |= untold != self.notes.untold;
+        self.notes.untold = untold;
+    }
+
+    /// Whether this host has `taken` a VM that its former host still offers.
+    pub(super) fn is_untold(&self, vm: VmId, taken: &Ownership) -> bool {
+        let offer = self.consensus.record(taken.standby).and_then(|it| it.vms.get(&vm));
+        taken.host == self.options.host
+            && offer.is_some_and(|it| it.host == taken.standby && it.epoch < taken.epoch)
     }
 
     /// Proposes what follows from the silence of each peer.

@@ -21,6 +21,9 @@ pub struct SiteNotes {
     pub(super) installation: u64,
     /// The takeovers to and from this host that are newer than its desired set.
     pub(crate) takeovers: BTreeMap<VmId, Ownership>,
+    /// The takeovers without a vote of which the former host may not know. They outlast the control
+    /// plane's confirmation, because a restored control plane does not hold that host off.
+    pub(super) untold: BTreeMap<VmId, Ownership>,
     /// The offers on which a standby host may act if this host's BMC says that it is off.
     pub(super) open_offers: BTreeMap<VmId, Ownership>,
     /// The peers that a person or a BMC has declared off, until they answer again.
