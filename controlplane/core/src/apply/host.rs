@@ -35,6 +35,7 @@ impl Lifecycle for HostSpec {
         let is_moved = old.spec.site != new.spec.site && !tx.is_from_0_2;
         if is_moved {
             new.spec.site.iter().try_for_each(|site| tx.require_site(site))?;
+            tx.check_may_leave_site(old)?;
         }
         tx.set_taints(new.id, &new.spec.taints)?;
         if is_moved {

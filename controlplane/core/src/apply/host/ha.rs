@@ -265,6 +265,23 @@ impl Transaction<'_> {
         }
     }
 
+    /// Refuses to part a host with a BMC from an unreachable standby host. That host could still take
+    /// VMs over on the BMC's word, and their host would no longer ask it after a boot.
+    pub(super) fn check_may_leave_site(&self, host: &Host) -> Result<(), Rejection> {
+        for owner in self.hosts_in_site(host.site_name()).filter(|it| it.spec.bmc.is_some()) {
+            if let Some((vm, standby)) = self.unreachable_standby(owner.meta.id)
+                && [owner.meta.id, standby.meta.id].contains(&host.meta.id)
+            {
+                return Err(conflict!(
+                    "cannot move {host}: {standby} is unreachable and may take {vm} over; \
+                     reconnect it, or run `novacron host confirm-down {}` first",
+                    standby.meta.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Finds a VM of `host` whose standby host may have taken it over without the leader's knowledge.
     fn unreachable_standby(&self, host: HostId) -> Option<(&Vm, &Host)> {
         self.vms_on(host).filter(|vm| vm.status.host == Some(host)).find_map(|vm| {

@@ -7,8 +7,9 @@ use novacron_controlplane_core::command::{
 use novacron_controlplane_core::controllers::power_saving::{PowerSavingController, PowerStep};
 use novacron_controlplane_core::outcome::RejectionCode;
 use novacron_controlplane_core::resources::ResourceId;
-use novacron_controlplane_core::resources::host::{HostBmc, POWER_SAVING_CORDON};
+use novacron_controlplane_core::resources::host::{HostBmc, HostSpec, POWER_SAVING_CORDON};
 use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
+use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::power::PowerAction;
@@ -19,7 +20,7 @@ use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Digest, Labels};
 
 use super::sites::settle;
-use crate::fixture::{Fixture, code, host, new_vm, vm};
+use crate::fixture::{Fixture, code, host, name, new_vm, vm};
 
 fn add_key(lab: &mut Fixture, id: u32) {
     let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
@@ -146,6 +147,24 @@ fn host_that_was_off_is_held_off_although_it_still_counts_as_connected() {
     let takeovers = vec![ReportedTakeover { vm: vm(1), ownership, request: None }];
     apply_site(&mut lab, SiteCommand::LearnTakeovers { host: host(2), takeovers });
     assert!(lab.state.host(host(1)).unwrap().status.fence > known);
+}
+
+#[test]
+fn host_with_a_bmc_is_not_parted_from_an_unreachable_standby_host() {
+    let mut lab = shop_with_till();
+    let move_host = |lab: &mut Fixture, n| {
+        let mut moved = Manifest::<HostSpec>::from(lab.state.host(host(n)).unwrap());
+        moved.spec.site = Some(name("b"));
+        lab.apply(novacron_controlplane_core::Command::update(moved, None))
+    };
+    let hosts = vec![(host(2), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    for n in [1, 2] {
+        assert_eq!(code(move_host(&mut lab, n)), RejectionCode::Conflict);
+    }
+    let hosts = vec![(host(2), Connectivity::Connected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    move_host(&mut lab, 1).unwrap();
 }
 
 #[test]
