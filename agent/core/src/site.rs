@@ -195,6 +195,7 @@ impl SiteMember {
     pub(crate) fn handle_assigned(&mut self, assigned: Arc<DesiredSet>) {
         self.assigned = assigned;
         self.keep_untold_takeovers();
+        self.keep_fences();
         let (assigned, host) = (&self.assigned, self.options.host);
         let before = (self.notes.takeovers.len(), self.consensus.registers().len());
         self.notes.takeovers.retain(|vm, takeover| is_news(assigned, *vm, takeover));
@@ -461,7 +462,7 @@ impl SiteMember {
             is_granted: !request.is_probe && self.consensus.grant(now, peer, request.version),
             needs_record,
             is_leaving: self.stopping.is_some(),
-            fence: site.peer(peer).map_or(Generation(0), |peer| peer.fence),
+            fence: self.notes.fences.get(&peer).copied().unwrap_or(Generation(0)),
         };
         // A takeover by hand exists only in this host's journal, so the peer must not act on it
         // earlier. Any other answer must not wait for a busy disk.

@@ -261,6 +261,26 @@ mod tests {
     }
 
     #[test]
+    fn peer_stays_fenced_after_a_restore_of_the_control_plane() {
+        let mut member = booted(&[2], false, false);
+        for fence in [7, 0] {
+            let mut site = Box::new(site(false));
+            site.peers[0].fence = Generation(fence);
+            member.handle_assigned(Arc::new(DesiredSet {
+                site: Some(site),
+                ..DesiredSet::default()
+            }));
+            settle(&mut member, at(100));
+        }
+        hear_request(&mut member, at(101), 0);
+        let fence = std::iter::from_fn(|| member.poll_message()).find_map(|(_, it)| match it {
+            SiteMessage::Renewed(reply) => Some(reply.fence),
+            _ => None,
+        });
+        assert_eq!(fence, Some(Generation(7)));
+    }
+
+    #[test]
     fn off_is_dropped_if_the_peer_was_heard_after_the_question() {
         let mut member = booted(&[2], false, true);
         hear_peer(&mut member, at(201));

@@ -9,7 +9,7 @@ use novacron_protocol::site::register::{
     LeaseRecord, LeaseStatus, Ownership, TakeoverCause, Voter,
 };
 use novacron_protocol::wire::site::DesiredSite;
-use novacron_protocol::{HostId, Name, VmId};
+use novacron_protocol::{Generation, HostId, Name, VmId};
 
 use super::SiteMember;
 use super::contact::Deadlines;
@@ -58,6 +58,19 @@ impl SiteMember {
         let claims = record.map(|record| self.claims(now, record, cause)).unwrap_or_default();
         self.merge(claims.clone());
         Ok(claims.into_iter().map(|(vm, _)| vm).collect())
+    }
+
+    /// Raises the peers' fences to those of the desired set. Generations grow across a restore.
+    pub(super) fn keep_fences(&mut self) {
+        let Some(site) = self.assigned.site.as_deref() else { return };
+        let mut fences = self.notes.fences.clone();
+        fences.retain(|peer, _| site.knows(*peer));
+        for peer in site.peers.iter().filter(|peer| peer.fence > Generation(0)) {
+            let known = fences.entry(peer.id).or_insert(peer.fence);
+            *known = peer.fence.max(*known);
+        }
+        self.is_dirty |= fences != self.notes.fences;
+        self.notes.fences = fences;
     }
 
     /// Updates the takeovers to tell their former hosts of. Call it before forgetting any.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bincode::{Decode, Encode};
 use novacron_protocol::site::register::{Ownership, Register};
 use novacron_protocol::wire::site::SiteEvent;
-use novacron_protocol::{HostId, VmId};
+use novacron_protocol::{Generation, HostId, VmId};
 
 /// The part of the journal that concerns the site.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub struct SiteNotes {
     /// The takeovers without a vote of which the former host may not know. They outlast the control
     /// plane's confirmation, because a restored control plane does not hold that host off.
     pub(super) untold: BTreeMap<VmId, Ownership>,
+    /// The highest fence that each peer has had. A restored control plane has forgotten some.
+    pub(super) fences: BTreeMap<HostId, Generation>,
     /// The offers on which a standby host may act if this host's BMC says that it is off.
     pub(super) open_offers: BTreeMap<VmId, Ownership>,
     /// The peers that a person or a BMC has declared off, until they answer again.
