@@ -141,6 +141,7 @@ impl Transaction<'_> {
     ) -> Result<(), Rejection> {
         let host = self.require_host(id)?;
         let (name, mut last) = (host.to_string(), host.status.last_event);
+        let lease = self.admitted_lease(host, status);
         for event in events {
             if !event.number.is_after(last) {
                 continue;
@@ -158,7 +159,7 @@ impl Transaction<'_> {
             let object = vm.map_or(ResourceId::Host(id), ResourceId::Vm);
             self.record_offline(id, event.at, kind, object, &format!("{name}: {}", event.message));
         }
-        self.update_host(id, |host| (host.lease, host.last_event) = (status.clone(), last));
+        self.update_host(id, |host| (host.lease, host.last_event) = (lease, last));
         Ok(())
     }
 

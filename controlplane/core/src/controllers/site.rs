@@ -103,8 +103,9 @@ impl SiteController {
             let count = commands.len();
             let is_new =
                 report.site.events.iter().any(|it| it.number.is_after(host.status.last_event));
-            if is_new || report.site.status != host.status.lease {
-                let (status, events) = (report.site.status.clone(), report.site.events.clone());
+            let status = state.admitted_lease(host, &report.site.status);
+            if is_new || status != host.status.lease {
+                let events = report.site.events.clone();
                 commands.push(SiteCommand::Report { host: id, status, events });
             }
             for takeovers in self.news(state, id, report).chunks(TAKEOVERS_PER_COMMAND) {

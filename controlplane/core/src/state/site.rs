@@ -9,6 +9,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::{SITE_PEERS_MAX, VMS_PER_HOST_MAX};
 use novacron_protocol::site::register::{Ownership, Register, Voter, VoterId};
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL, SiteSpec};
+use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Generation, HostId, ImageId, VmId};
 
 use super::State;
@@ -85,6 +86,19 @@ impl State {
     pub fn may_speak_of(&self, host: HostId, holder: HostId) -> bool {
         let site = self.host(host).and_then(|host| host.status.site.as_ref());
         self.host(holder).is_some() && site.is_some_and(|site| host == holder || site.knows(holder))
+    }
+
+    /// Returns the lease that `host` has `reported`, without new voters from other sites. A host and
+    /// its voters accept each other's messages, so a report must not introduce them.
+    pub(crate) fn admitted_lease(&self, host: &Host, reported: &LeaseReport) -> LeaseReport {
+        let is_stranger = |id: HostId| {
+            self.host(id).is_some_and(|other| !other.is_in_site(host.site_name()))
+                && !host.lease_voters().any(|known| known == id)
+                && !self.may_speak_of(host.meta.id, id)
+        };
+        let mut lease = reported.clone();
+        lease.voters.retain(|voter| !matches!(*voter, VoterId::Host(id) if is_stranger(id)));
+        lease
     }
 
     /// Finds a connected host that has `host` as a voter and gets answers from it.

@@ -112,6 +112,20 @@ fn cordoned_voter_votes_on_only_while_no_other_host_can() {
 }
 
 #[test]
+fn host_gains_no_say_in_another_site_by_reporting_its_hosts_as_voters() {
+    let mut site = VotingSite::new(3);
+    site.report_voters(1, &[2, 3]);
+    let mut inventory = site.lab.state.host(host(3)).unwrap().status.inventory.clone().unwrap();
+    inventory.labels = Labels::from_pairs(["site=b"]).unwrap();
+    site.apply(HostCommand::SetInventory { host: host(3), inventory });
+
+    site.report_voters(2, &[1, 3]);
+    assert!(!site.lab.state.may_speak_of(host(2), host(3)) && !site.view(3).knows(host(2)));
+    site.report_voters(1, &[2, 3]);
+    assert!(site.view(3).knows(host(1)), "a voter that has moved is needed until it is replaced");
+}
+
+#[test]
 fn removed_voter_gives_way() {
     let mut site = VotingSite::new(6);
     site.apply(Command::delete::<HostSpec>(host(2), None));
