@@ -37,6 +37,7 @@ impl Lifecycle for HostSpec {
             new.spec.site.iter().try_for_each(|site| tx.require_site(site))?;
             tx.check_may_leave_site(old)?;
         }
+        tx.check_cordon(old, new.spec.cordon.as_deref())?;
         tx.set_taints(new.id, &new.spec.taints)?;
         if is_moved {
             tx.assign_site(new.id, new.spec.site.clone());
@@ -172,6 +173,7 @@ impl Transaction<'_> {
     /// instead and cancels any drain in progress.
     pub(crate) fn set_cordon(&mut self, id: HostId, reason: Option<&str>) -> ApplyResult {
         let host = self.require_host(id)?;
+        self.check_cordon(host, reason)?;
         if host.spec.cordon.as_deref() == reason {
             return Ok(Outcome::Host(id));
         }

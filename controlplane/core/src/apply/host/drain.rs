@@ -22,6 +22,7 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let host = self.require_host(id)?;
         host.require_capability(Capability::Migration)?;
+        self.check_cordon(host, Some(reason))?;
         let name = &host.meta.name;
         if let Some(drain) = &host.status.drain {
             let open = drain.operation;

@@ -4,9 +4,10 @@ use novacron_protocol::HostId;
 use novacron_protocol::power::PowerAction;
 
 use crate::apply::transaction::Transaction;
-use crate::outcome::{ApplyResult, Outcome};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::actor::Actor;
 use crate::resources::event::EventKind;
-use crate::resources::host::{HostBmc, HostSpec};
+use crate::resources::host::{Host, HostBmc, HostSpec, POWER_SAVING_CORDON};
 use crate::resources::{ResourceId, ResourceKind};
 
 impl Transaction<'_> {
@@ -31,6 +32,16 @@ impl Transaction<'_> {
         self.resend_desired(voters);
         self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
+    }
+
+    /// Refuses to let anyone but the leader give `host` the cordon on which it switches hosts on.
+    /// Some users may cordon a host, but not control its power.
+    pub(super) fn check_cordon(&self, host: &Host, reason: Option<&str>) -> Result<(), Rejection> {
+        let is_new = reason == Some(POWER_SAVING_CORDON) && !host.is_saving_power();
+        if is_new && *self.actor != Actor::System {
+            return Err(conflict!("cannot cordon {host}: that reason is reserved; give another"));
+        }
+        Ok(())
     }
 
     pub(crate) fn request_power(

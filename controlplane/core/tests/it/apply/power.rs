@@ -10,6 +10,7 @@ use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::host::{HostBmc, HostSpec, POWER_SAVING_CORDON};
 use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
 use novacron_controlplane_core::store::Manifest;
+use novacron_controlplane_core::{Actor, Envelope};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::power::PowerAction;
@@ -17,10 +18,11 @@ use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
 use novacron_protocol::site::status::HostLossTolerance;
 use novacron_protocol::vm::{HaPolicy, VmState};
 use novacron_protocol::wire::site::LeaseReport;
-use novacron_protocol::{Digest, Labels};
+use novacron_protocol::{Digest, Labels, UserId};
 
 use super::sites::settle;
 use crate::fixture::{Fixture, code, host, name, new_vm, vm};
+use crate::fixture::{Fixture, code, host, id, name, new_vm, operation, vm};
 
 fn add_key(lab: &mut Fixture, id: u32) {
     let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
@@ -77,6 +79,19 @@ fn cutting_the_power_of_a_running_host_with_vms_needs_force() {
     let hosts = vec![(host(1), Connectivity::Disconnected)];
     lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     lab.apply(request(1, PowerAction::Off, false)).unwrap();
+}
+
+#[test]
+fn a_user_cannot_have_the_leader_switch_a_host_on_by_cordoning_it() {
+    let (mut lab, reason) = (shop(), POWER_SAVING_CORDON.to_owned());
+    let cordon = HostCommand::Cordon { host: host(1), reason: reason.clone() };
+    let drain = HostCommand::Drain { host: host(1), reason, parallel: 1, operation: operation(9) };
+    for command in [cordon, drain] {
+        let user = Actor::User { id: UserId::from_uuid(id(8)), name: name("clerk") };
+        let envelope = Envelope::from_actor(lab.clock(), user, command.into());
+        let refusal = lab.apply_envelope(envelope).unwrap_err();
+        assert!(refusal.message.contains("reserved"), "{refusal:?}");
+    }
 }
 
 #[test]
