@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 
 use novacron_protocol::vm::VmSpec;
+use novacron_protocol::wire::site::SitePeer;
 use novacron_protocol::{HostId, Name};
 
 use crate::resources::host::Host;
@@ -35,10 +36,15 @@ impl LockedKeys {
             let key = state.pool(pool).and_then(|pool| pool.spec.key.as_ref());
             key.is_some_and(|sealed| self.0.contains(&sealed.key))
         };
+        let has_locked_bmc = |peer: &SitePeer| {
+            let stored = state.host(peer.id).and_then(|host| host.spec.bmc.as_deref());
+            peer.bmc.is_some() && stored.is_some_and(|bmc| self.0.contains(&bmc.password.key))
+        };
         let is_withheld = |host: &&Host| {
             state.served_vms(host.meta.id).iter().any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.leftovers.iter().any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.pools.keys().any(is_locked)
+                || host.status.site.iter().flat_map(|site| &site.peers).any(has_locked_bmc)
                 || state.credentials_of(host).is_some_and(|it| self.0.contains(&it.spec.value.key))
                 || state
                     .repositories_on(host.meta.id)

@@ -4,6 +4,7 @@ use novacron_controlplane_core::command::{
     HostCommand, KeyCommand, RebalanceCommand, ReportedTakeover, ResealedValue, SiteCommand,
     VmCommand,
 };
+use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::controllers::power_saving::{PowerSavingController, PowerStep};
 use novacron_controlplane_core::outcome::RejectionCode;
 use novacron_controlplane_core::resources::ResourceId;
@@ -120,6 +121,14 @@ fn voters_get_the_bmcs_of_their_site_and_hear_of_a_new_password() {
     let before = lab.state.desired_set(host(2)).unwrap().generation;
     set_bmc(&mut lab, b"another");
     assert!(lab.state.desired_set(host(2)).unwrap().generation > before);
+}
+
+#[test]
+fn voter_gets_no_desired_set_while_the_bmc_password_of_a_peer_is_locked() {
+    let mut lab = shop();
+    settle(&mut lab);
+    let withheld = LockedKeys([1].into()).withheld_hosts(&lab.state);
+    assert_eq!(Vec::from_iter(withheld), [host(2)]);
 }
 
 /// Like [`shop`], with an HA VM on host 1.
