@@ -15,6 +15,8 @@ pub mod consensus;
 mod contact;
 mod holder;
 mod offers;
+#[cfg(test)]
+mod refusal_tests;
 mod standby;
 mod state;
 #[cfg(test)]
