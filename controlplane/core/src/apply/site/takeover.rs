@@ -36,6 +36,9 @@ impl Transaction<'_> {
         let (Ownership { epoch, host, standby: former, .. }, (at, cause)) =
             (ownership, ownership.takeover?);
         let is_former_up = self.is_connected(former) || self.answering_peer(former).is_some();
+        // A host that reasserts its own VM can name any host, and has no say over other sites.
+        let is_partner = before.status.has_been_on(former)
+            || self.host(former).map(Host::site_name) == self.site_of(&before);
         let has_moved = before.status.host != Some(host) || !ownership.has_disks;
         if has_moved {
             self.reassign(&before, &ownership);
@@ -43,8 +46,10 @@ impl Transaction<'_> {
         }
         self.update_vm(id, |status| status.epoch = epoch);
         self.touch(id);
-        self.keep_old_copy(former, DesiredVm { epoch, ..before.desired() });
-        if has_moved && before.spec.replicate.is_some() {
+        if is_partner {
+            self.keep_old_copy(former, DesiredVm { epoch, ..before.desired() });
+        }
+        if is_partner && has_moved && before.spec.replicate.is_some() {
             // The new host has been replicating to the former one, if that is up.
             let address = self.host(former).and_then(Host::address).filter(|_| is_former_up);
             let replica = address.map(|address| Replica::new(former, address, before.disk_usage()));
@@ -57,7 +62,7 @@ impl Transaction<'_> {
         // A host that was off counts as connected until the leader notices its silence.
         let may_be_off = cause == TakeoverCause::Bmc
             && self.host(host).is_some_and(|it| it.status.lease.unreachable.contains(&former));
-        if cause != TakeoverCause::Vote && (may_be_off || !is_former_up) {
+        if is_partner && cause != TakeoverCause::Vote && (may_be_off || !is_former_up) {
             self.update_host(former, |status| status.fence = status.generation);
         }
         let (to, from) = (self.host_name(Some(host)), self.host_name(Some(former)));

@@ -189,6 +189,19 @@ fn host_with_a_bmc_is_not_parted_from_an_unreachable_standby_host() {
     let hosts = vec![(host(2), Connectivity::Connected)];
     lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     move_host(&mut lab, 1).unwrap();
+fn reported_takeover_does_not_hold_off_a_host_of_another_site() {
+    let mut lab = shop_with_till();
+    let status = LeaseReport { unreachable: [host(3)].into(), ..LeaseReport::default() };
+    apply_site(&mut lab, SiteCommand::Report { host: host(1), status, events: Vec::new() });
+    let fence = lab.state.host(host(3)).unwrap().status.fence;
+    let epoch = lab.state.vm(vm(1)).unwrap().status.epoch + 1;
+    let takeover = Some((lab.clock(), TakeoverCause::Bmc));
+    let ownership = Ownership { epoch, host: host(1), standby: host(3), has_disks: true, takeover };
+    let takeovers = vec![ReportedTakeover { vm: vm(1), ownership, request: None }];
+    apply_site(&mut lab, SiteCommand::LearnTakeovers { host: host(1), takeovers });
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.epoch, epoch);
+    let stranger = &lab.state.host(host(3)).unwrap().status;
+    assert_eq!((stranger.fence, stranger.leftovers.len()), (fence, 0));
 }
 
 #[test]
