@@ -187,7 +187,7 @@ fn two_hosts_survive_the_loss_of_their_lan_or_of_one_host() -> Result<()> {
         site.await_protection()?;
 
         let lost = site.lose_the_till()?;
-        site.await_output("event list", "from its replica: the site revoked the lease")?;
+        site.await_output("event list", "or later: the site revoked the lease")?;
         site.lab.hosts[lost].power_on()?;
         site.await_protection()?;
 

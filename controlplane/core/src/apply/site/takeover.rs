@@ -133,7 +133,13 @@ impl Transaction<'_> {
     /// Describes the disks with which `vm`, as it was before its takeover, has started.
     fn disk_source(&self, vm: &Vm) -> String {
         match vm.status.standby.as_ref().map(|it| &it.plan.disks) {
-            _ if vm.spec.replicate.is_some() => "from its replica".to_owned(),
+            // Replication goes on while the site is cut off.
+            _ if vm.spec.replicate.is_some() => {
+                match vm.status.replicas.complete().and_then(|it| it.at) {
+                    Some(at) => format!("from its replica of {at} or later"),
+                    None => "from its replica".to_owned(),
+                }
+            }
             Some(FailoverDisks::Backup(restore)) => {
                 match self.backup_at(restore.repository, restore.manifest) {
                     Some(backup) => format!("from {backup} or a later one"),

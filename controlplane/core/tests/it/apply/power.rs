@@ -22,7 +22,6 @@ use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Digest, Labels, UserId};
 
 use super::sites::settle;
-use crate::fixture::{Fixture, code, host, name, new_vm, vm};
 use crate::fixture::{Fixture, code, host, id, name, new_vm, operation, vm};
 
 fn add_key(lab: &mut Fixture, id: u32) {
@@ -189,6 +188,9 @@ fn host_with_a_bmc_is_not_parted_from_an_unreachable_standby_host() {
     let hosts = vec![(host(2), Connectivity::Connected)];
     lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     move_host(&mut lab, 1).unwrap();
+}
+
+#[test]
 fn reported_takeover_does_not_hold_off_a_host_of_another_site() {
     let mut lab = shop_with_till();
     let status = LeaseReport { unreachable: [host(3)].into(), ..LeaseReport::default() };
