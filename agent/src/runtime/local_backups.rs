@@ -126,7 +126,7 @@ impl LocalBackupService {
             match &error {
                 None => core.record_restore(now, vm, &format!("the {subject} is complete")),
                 Some(why) => {
-                    core.record_request(now, Some(vm), &format!("the {subject} failed: {why}"))
+                    core.record_request(now, Some(vm), &format!("the {subject} failed: {why}"));
                 }
             }
             core.handle_local_restore(

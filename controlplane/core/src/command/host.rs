@@ -18,6 +18,7 @@ use crate::store::Spec as _;
 
 /// A command on a host, or a report from its agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a command lives only until it is applied")]
 pub enum HostCommand {
     /// Records the inventory that an agent reported.
     SetInventory { host: HostId, inventory: HostInventory },

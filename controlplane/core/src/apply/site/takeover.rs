@@ -15,7 +15,7 @@ use crate::resources::event::EventKind;
 use crate::resources::host::Host;
 use crate::resources::operation::OperationStatus;
 use crate::resources::vm::Vm;
-use crate::resources::vm::replica::Replica;
+use crate::resources::vm::replica::{Replica, format_minute};
 use crate::state::TakeoverNews;
 use crate::store::Manifest;
 
@@ -135,7 +135,7 @@ impl Transaction<'_> {
         match vm.status.standby.as_ref().map(|it| &it.plan.disks) {
             // Replication goes on while the site is cut off.
             _ if vm.spec.replicate.is_some() => {
-                match vm.status.replicas.complete().and_then(|it| it.at) {
+                match vm.status.replicas.complete().and_then(|it| it.at).map(format_minute) {
                     Some(at) => format!("from its replica of {at} or later"),
                     None => "from its replica".to_owned(),
                 }
