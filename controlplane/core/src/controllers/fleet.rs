@@ -193,12 +193,19 @@ impl FleetController {
         let lost: Vec<&Host> = down.chain(revoked).filter(is_known).collect();
         // Nothing stops a standby host from claiming the VMs of a host that is only said to be down.
         let is_down = |host: &Host| host.status.connectivity == Connectivity::Down;
+        let awaited = |vm: &Vm| {
+            known.uninformed_standby(vm).filter(|_| known.host_of(vm).is_some_and(is_down))
+        };
+        // A connected one answers at once. Until then, VMs of lower priority must not take the room.
         let is_ready = |vm: &Vm| {
-            !known.host_of(vm).is_some_and(is_down) || known.uninformed_standby(vm).is_none()
+            awaited(vm).is_none_or(|it| it.is_connected() && !withheld.contains(&it.meta.id))
         };
         let mut commands = Vec::new();
         for (id, moves) in failover::moves(plan, &lost, withheld, is_ready) {
             let Some(host) = known.host(id).filter(|_| !moves.is_empty()) else { continue };
+            if moves.iter().any(|(vm, _)| known.vm(*vm).and_then(&awaited).is_some()) {
+                continue;
+            }
             if is_down(host) || self.sites.is_released(host) {
                 let generation = host.status.generation;
                 commands.push(HostCommand::FailOver { host: id, generation, moves }.into());
