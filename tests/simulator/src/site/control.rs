@@ -33,7 +33,7 @@ use crate::{bootstrap, witness};
 
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 /// The time by which all hosts have reported, and the VMs are created.
-const CREATE_AT: Duration = Duration::from_secs(5);
+const CREATE_AT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct ControlPlane {
