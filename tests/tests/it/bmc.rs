@@ -71,14 +71,17 @@ fn ipmi_switches_the_power_and_takes_no_failure_for_off() -> Result<()> {
 fn leader_switches_a_needed_host_on_and_keeps_one_that_cannot_shut_down() -> Result<()> {
     let plan = Plan { name: "saving".to_owned(), members: 1, hosts: 4, driver: Driver::Simulated };
     testing::with_lab(plan, CpuLoad::Low, |lab| {
+        // A killed agent must count as connected until the leader has asked it to power off.
+        lab.members[0].daemon.kill()?;
+        lab.members[0].append_config("[agents]\ndisconnect_after_ms = 30000\n")?;
+        lab.members[0].daemon.start()?;
+        lab.fleet().wait_complete(1, 4, LIMIT)?;
         let (cli, ip, dir) = (lab.cli(), network::member_address(1), lab.dir().join("bmc"));
         let await_output = |line: &str, text: &str, times: usize| {
             wait::for_true(text, LIMIT, || Ok(cli.run_line(line)?.matches(text).count() >= times))
         };
-        lab.hosts[3].agent.kill()?;
         let simulator = IpmiSimulator::start(lab.network.net.entry(), (ip, 623).into(), &dir)?;
-        simulator.set_power("0")?;
-        await_output("host show h4", "disconnected", 1)?;
+        simulator.set_power("1")?;
         std::fs::write(dir.join("password"), PASSWORD)?;
         let line = format!(
             "host bmc h4 --ipmi {ip} --user {USER} --cipher-suite 3 --power-off-when-empty"
@@ -86,14 +89,20 @@ fn leader_switches_a_needed_host_on_and_keeps_one_that_cannot_shut_down() -> Res
         let mut command = cli.command(&Vec::from_iter(line.split(' ')));
         ensure!(command.stdin(std::fs::File::open(dir.join("password"))?).status()?.success());
 
-        // The rebalancer does not consolidate, so no host may stay off.
-        cli.run(&["host", "cordon", "h4", "--reason", "powered off to save energy"])?;
+        lab.hosts[3].agent.kill()?;
+        cli.run_line("rebalance edit --mode automatic --goal consolidate --cooldown 1s")?;
+        await_output("host show h4", "powered off to save energy", 1)?;
+        simulator.set_power("0")?;
+        await_output("host show h4", "disconnected", 1)?;
+
+        // Without consolidation, no host may stay off.
+        cli.run_line("rebalance edit --goal relieve")?;
         wait::for_true("the power to be switched on", LIMIT, || Ok(simulator.switches() == "1"))?;
         lab.hosts[3].agent.start()?;
         await_output("event list", "host h4 uncordoned", 1)?;
 
         // An agent that is not a systemd service refuses to take the machine down.
-        cli.run_line("rebalance edit --mode automatic --goal consolidate --cooldown 1s")?;
+        cli.run_line("rebalance edit --goal consolidate")?;
         await_output("event list", "host h4 uncordoned", 2)?;
         ensure!(lab.hosts[3].agent.count_in_log("asks this host to power off")? > 0);
         ensure!(simulator.switches() == "1");
