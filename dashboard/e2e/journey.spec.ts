@@ -101,9 +101,10 @@ async function useConsoles(page: Page, fleet: Fleet, project: string) {
   await openTab(page, "Console");
   await fleet.waitForSerial(NAME, { project });
   await typeInConsole(page, "VNC", "cp /proc/meminfo /dev/console");
+  // Closing the display discards the keys that the guest has not read yet.
+  await fleet.waitForSerial(NAME, { project, text: "MemTotal" });
   await typeInConsole(page, "Serial", "echo serial$((6*7))");
   await expect(region(page, "Console")).toContainText("serial42");
-  await fleet.waitForSerial(NAME, { project, text: "MemTotal" });
 }
 
 async function expectCharts(page: Page) {
