@@ -83,7 +83,8 @@ test("a host moves to another site", async ({ admin, fleet }) => {
   }
 });
 
-test("a host gets a BMC, whose silence is an error", async ({ admin, fleet }) => {
+test("a host gets a BMC, whose silence is an error", async ({ admin, fleet, errors }) => {
+  errors.allow(/status of 409.*\/power/);
   const dialog = admin.getByRole("dialog");
   const choose = async (name: string) => {
     await admin.getByRole("button", { name: "More actions" }).click();
