@@ -245,6 +245,19 @@ impl Fleet {
         })
     }
 
+    /// Waits until the HA VM `vm` would fail over by itself. After a peer's return, its host needs
+    /// a moment to make that peer a voter again.
+    ///
+    /// # Errors
+    /// If the VM is still unprotected after `limit`.
+    pub fn wait_protected(&self, vm: &str, limit: Duration) -> Result<()> {
+        wait::for_true(&format!("{vm} to be protected"), limit, || {
+            let cause = self.vm(vm)?.unprotected;
+            ensure!(cause.is_none(), "{}", cause.unwrap_or_default());
+            Ok(true)
+        })
+    }
+
     /// Waits until the guest reports on its serial console that it has booted. Returns the console
     /// output so far.
     ///

@@ -52,6 +52,7 @@ fn ha_vm_fails_over_and_never_runs_twice() -> Result<()> {
             let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
             let at =
                 lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
+            fleet.wait_protected(VM, LIMIT)?;
             let started = Instant::now();
             inject(lab, at, fault)?;
             let moved = wait::until("the VM to run elsewhere", LIMIT, || {
@@ -81,6 +82,7 @@ fn confirm_down_while_disarmed(lab: &mut Lab) -> Result<()> {
         || Ok::<_, anyhow::Error>(fleet.vm(VM)?.host.context("VM has no host")?.name.to_string());
     let from = host()?;
     let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
+    fleet.wait_protected(VM, LIMIT)?;
     fleet.cli.run(&["ha", "disarm"])?;
     inject(lab, at, HostFault::Power)?;
     let lost = Instant::now();

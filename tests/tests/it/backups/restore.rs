@@ -190,6 +190,7 @@ mod long {
             let saved = sum(lab, "db", DATA)?;
             run(lab, "backup create db; vm start db")?;
             let lost = locate(lab, "db")?.0.number;
+            fleet.wait_protected("db", LIMIT)?;
             lab.hosts[usize::from(lost) - 1].power_off()?;
             wait::for_true("the failover", LIMIT, || Ok(locate(lab, "db")?.0.number != lost))?;
             wait_for_console(lab, "db", guest::DISK_READY)?;

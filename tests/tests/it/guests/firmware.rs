@@ -204,6 +204,7 @@ mod long {
                 let replica = fleet.vm("box")?.replica.context("the VM is not replicated")?;
                 Ok(replica.at.is_some() && replica.host.is_some_and(|it| it.name.as_str() != from))
             })?;
+            fleet.wait_protected("box", LIMIT)?;
             let host =
                 lab.hosts.iter_mut().find(|it| it.name() == from).context("find the host")?;
             host.power_off()?;

@@ -135,6 +135,7 @@ mod integrations {
     fn freeze_and_wake(lab: &Lab) -> Result<()> {
         let (old, id) = (host(lab)?, lab.fleet().vm("db")?.meta.id.to_string());
         let all = old.space.net.pids()?;
+        lab.fleet().wait_protected("db", LIMIT)?;
         signal(&all, Signal::STOP);
         wait::for_true("the failover", LIMIT, || {
             Ok(host(lab)?.number != old.number && lab.fleet().vm("db")?.state == VmStatus::Running)

@@ -26,6 +26,7 @@ fn await_removal(lab: &Lab, vm: &CounterVm, host: usize) -> Result<()> {
 /// Cuts the power of the VM's host. The host then boots with an outdated journal.
 fn fail_host(lab: &mut Lab, vm: &CounterVm) -> Result<()> {
     let old = CounterVm::host(lab)?;
+    lab.fleet().wait_protected("db", LIMIT)?;
     lab.hosts[old].power_off()?;
     vm.expect_boot(lab, 1 - old, vm.acknowledged(lab, old)?)?;
     lab.hosts[old].power_on()?;
@@ -87,6 +88,7 @@ mod long {
                     let _ = kill_process(pid, signal);
                 }
             };
+            lab.fleet().wait_protected("db", LIMIT)?;
             signal(Signal::STOP);
             wait::for_true("the new host to be locked out", LIMIT, || {
                 Ok(CounterVm::host(lab)? == new && run(lab, "vm show db")?.contains("its lock"))

@@ -124,6 +124,7 @@ fn firmware_fails_over(lab: &mut Lab, pool: &str) -> Result<()> {
     marked[at] = 7;
     fs::write(&files(lab)?[0], marked)?;
     run(lab, "vm snapshot create box new; vm start box")?;
+    fleet.wait_protected("box", LIMIT)?;
     lab.hosts[lost].power_off()?;
     wait::for_true("the failover", LIMIT, || Ok(host()? != lost))?;
     fleet.wait_state("box", novacron_protocol::vm::VmStatus::Running, LIMIT)?;

@@ -69,6 +69,7 @@ fn replicated_vm_fails_over_with_its_data() -> Result<()> {
         wait::for_true("an incremental update in the log", LIMIT, || {
             Ok(lab.hosts[at].agent.count_in_log("incremental=true")? > 0)
         })?;
+        fleet.wait_protected(VM, LIMIT)?;
         let started = Instant::now();
         lab.hosts[at].power_off()?;
         lab.network.cut(lab.hosts[at].number)?;
