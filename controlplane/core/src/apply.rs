@@ -93,6 +93,9 @@ impl State {
         let earlier_vms = tx.watch_security_peers();
         let applied = tx.execute(&envelope.command);
         if applied.is_ok() {
+            if let Some(before) = &site_inputs {
+                tx.resume_site_moves(before);
+            }
             tx.advance_queues();
             tx.update_pools();
             tx.publish_ports();

@@ -7,6 +7,8 @@ mod ha;
 mod power;
 mod resync;
 
+use std::collections::BTreeSet;
+
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::limits::TAINTS_MAX;
 use novacron_protocol::scheduling::rules::Taint;
@@ -15,6 +17,7 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Generation, HostId, Name};
 
 use crate::apply::lifecycle::Lifecycle;
+use crate::apply::site::SiteInputs;
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::backup::repository::RepositorySpec;
@@ -81,8 +84,12 @@ impl Transaction<'_> {
         }
     }
 
-    /// Derives the labels of `host`, and what follows from them, from its inventory and spec.
+    /// Derives the labels of `host`, and what follows from them, from its inventory and spec. A host
+    /// that may not leave its site keeps its labels until [`Self::resume_site_moves`] changes them.
     fn label(&self, host: &mut Host) {
+        if host.next_site().is_some() && self.check_may_leave_site(host).is_err() {
+            return;
+        }
         let reported =
             host.status.inventory.as_ref().map(|it| it.labels.clone()).unwrap_or_default();
         host.meta.labels = match &host.spec.site {
@@ -93,6 +100,40 @@ impl Transaction<'_> {
         host.status.group = self.resources.host_groups.grouping_for(&host.meta.labels);
     }
 
+    /// Moves the hosts that were kept in their site for a standby host which has since connected, or
+    /// was confirmed down or removed.
+    pub(crate) fn resume_site_moves(&mut self, before: &SiteInputs) {
+        let is_cut_off = |host: &Host| host.status.connectivity == Connectivity::Disconnected;
+        let changes = self.resources.hosts.changes_since(&before.hosts);
+        let settled =
+            changes.filter(|it| it.old.is_some_and(is_cut_off) && !it.new.is_some_and(is_cut_off));
+        let sites =
+            BTreeSet::from_iter(settled.filter_map(|it| Some(it.old?.site_name().to_owned())));
+        let hosts = sites.iter().flat_map(|site| self.hosts_in_site(site));
+        let free =
+            hosts.filter(|it| it.next_site().is_some() && self.check_may_leave_site(it).is_ok());
+        for host in Vec::from_iter(free.cloned()) {
+            let id = host.meta.id;
+            let message = format!("{host} is now in site {}", host.next_site().unwrap_or_default());
+            self.assign_site(id, host.spec.site);
+            self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
+        }
+    }
+
+    /// Emits an event if a host has begun to wait for its move to another site since `before`.
+    fn report_deferred_move(&mut self, before: &Host) {
+        let id = before.meta.id;
+        let next = self.host(id).and_then(Host::next_site);
+        if let Some(next) = next.filter(|it| Some(*it) != before.next_site()) {
+            let message = format!(
+                "{before} stays in site {}, because an unreachable standby host may take VMs over; \
+                 it moves to site {next} once that host is connected or confirmed down",
+                before.site_name()
+            );
+            self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
+        }
+    }
+
     /// Puts a host into `site`, or leaves that to its agent's label.
     pub(crate) fn assign_site(&mut self, id: HostId, site: Option<Name>) {
         let Some(before) = self.host(id).cloned() else { return };
@@ -101,6 +142,7 @@ impl Transaction<'_> {
         self.label(&mut host);
         let has_inventory = host.status.inventory.is_some();
         self.put(host);
+        self.report_deferred_move(&before);
         if has_inventory {
             self.observe_networks(&before);
             self.refresh_host_pools(id);
@@ -120,6 +162,7 @@ impl Transaction<'_> {
             host.status.may_be_reinstalled = false;
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
+            self.report_deferred_move(&before);
             // Any other agent has no use for credentials, and an older one cannot decode them.
             if inventory.cloud.is_none() && before.spec.credentials.is_some() {
                 self.set_credentials(id, None)?;

@@ -140,7 +140,12 @@ impl State {
             Connectivity::Connected if lease.lacks_lease => {
                 Some("it has no lease, so its HA VMs are off".to_owned())
             }
-            Connectivity::Connected => silent.map(|peer| format!("it cannot reach {peer}")),
+            Connectivity::Connected => match host.next_site() {
+                Some(next) => Some(format!(
+                    "it moves to site {next} once the standby hosts are connected or confirmed down"
+                )),
+                None => silent.map(|peer| format!("it cannot reach {peer}")),
+            },
             Connectivity::Disconnected if host.is_saving_power() => None,
             Connectivity::Disconnected if self.answering_peer(host.meta.id).is_some() => {
                 Some("it is up, but does not reach the control plane".to_owned())

@@ -10,7 +10,7 @@ use novacron_protocol::limits::{SITE_PEERS_MAX, VMS_PER_HOST_MAX};
 use novacron_protocol::site::register::{Ownership, Register, Voter, VoterId};
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL, SiteSpec};
 use novacron_protocol::wire::site::LeaseReport;
-use novacron_protocol::{Generation, HostId, ImageId, VmId};
+use novacron_protocol::{Generation, HostId, ImageId, Name, VmId};
 
 use super::State;
 use crate::resources::host::{Host, HostKey, HostLocation};
@@ -196,6 +196,13 @@ impl Host {
     /// Like [`Self::site`], but a host without the label is in the default site.
     pub fn site_name(&self) -> &str {
         self.site().unwrap_or(DEFAULT_SITE)
+    }
+
+    /// The site that the host's spec or agent names, if the host is not in it yet.
+    pub(crate) fn next_site(&self) -> Option<&str> {
+        let reported = self.status.inventory.as_ref()?.labels.value(SITE_LABEL);
+        let wanted = self.spec.site.as_ref().map(Name::as_str).or(reported).unwrap_or(DEFAULT_SITE);
+        (wanted != self.site_name()).then_some(wanted)
     }
 
     /// Whether this host is one of [`State::hosts_in_site`].

@@ -27,7 +27,7 @@ const REMOVED_HOSTS_MAX: usize = 1_000;
 
 /// The parts of the state that standby hosts and views of sites follow, as of before a command.
 pub(crate) struct SiteInputs {
-    pub(super) hosts: Store<HostSpec>,
+    pub(crate) hosts: Store<HostSpec>,
     pub(super) vms: Store<VmSpec>,
     pub(super) backups: Store<BackupSpec>,
     pub(super) reserve: FailoverReserve,

@@ -22,7 +22,7 @@ use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Digest, Labels, UserId};
 
 use super::sites::settle;
-use crate::fixture::{Fixture, code, host, id, name, new_vm, operation, vm};
+use crate::fixture::{Fixture, code, event_lines, host, id, name, new_vm, operation, vm};
 
 fn add_key(lab: &mut Fixture, id: u32) {
     let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
@@ -188,6 +188,24 @@ fn host_with_a_bmc_is_not_parted_from_an_unreachable_standby_host() {
     let hosts = vec![(host(2), Connectivity::Connected)];
     lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     move_host(&mut lab, 1).unwrap();
+}
+
+#[test]
+fn new_site_label_waits_for_an_unreachable_standby_host() {
+    let mut lab = shop_with_till();
+    let site = |lab: &Fixture| lab.state.host(host(1)).unwrap().site_name().to_owned();
+    let hosts = vec![(host(2), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    inventory.labels = Labels::from_pairs(["site=b"]).unwrap();
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    assert_eq!(site(&lab), "a");
+    assert!(lab.state.desired_set(host(1)).unwrap().site.unwrap().knows(host(2)));
+    assert!(event_lines(&lab.state).contains("stays in site a"));
+
+    let hosts = vec![(host(2), Connectivity::Connected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    assert_eq!(site(&lab), "b");
 }
 
 #[test]
