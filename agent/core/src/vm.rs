@@ -54,6 +54,7 @@ use retry::{
     CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF, truncate_reason,
 };
 use shutdown::ShutdownTimer;
+pub(crate) use storage::Retraction;
 use storage::StorageState;
 pub use task::{TaskOutcome, VmTask};
 use transition::{VmEvent, VmGoal, VmPhase, VmStep, reported_as};

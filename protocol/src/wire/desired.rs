@@ -290,6 +290,9 @@ impl ObservedVm {
     /// Explains [`Self::forced_off`] to users.
     pub const FORCED_OFF: &str = "the guest did not shut down in time and was forced off; \
         unsaved data may be lost (see `stop_timeout`)";
+    /// The [`Self::reason`] while a request waits for the VM's standby host to hear of it.
+    pub const AWAITS_STANDBY: &str = "the standby host does not answer and could still take the VM \
+        over; reconnect it, or run `novacron host confirm-down` if it is off";
 
     /// Creates a VM status report with the given `state` and all other fields empty.
     pub fn new(id: VmId, revision: Generation, state: VmState) -> Self {

@@ -14,6 +14,7 @@ use novacron_protocol::{Generation, HostId, Timestamp, VmId};
 use super::{HostReconciler, takeover};
 use crate::desired::{DesiredRejection, contains_vm};
 use crate::site::{HeldLease, LocalVms, SiteMember, TakeoverRejection, assigned_vm};
+use crate::vm::Retraction;
 use crate::vm::transition::VmPhase;
 
 impl HostReconciler {
@@ -273,7 +274,12 @@ impl HostReconciler {
                 || (vm.spec.ha.fails_over() && self.site.has_unverified_vms());
             let awaits_standby = may_be_taken && !self.site.is_confirmed();
             let awaits_retraction = !may_be_claimed(&vm) && self.site.is_offered(vm.id, vm.epoch);
-            has_changed |= entry.reconciler.handle_site(awaits_standby, awaits_retraction);
+            let retraction = match awaits_retraction {
+                true if self.site.has_unanswered_offers(now) => Retraction::Stalled,
+                true => Retraction::Pending,
+                false => Retraction::Done,
+            };
+            has_changed |= entry.reconciler.handle_site(awaits_standby, retraction);
             self.version += u64::from(has_changed);
         }
         self.lease_ends = ends;

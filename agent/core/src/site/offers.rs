@@ -39,7 +39,7 @@ impl SiteMember {
     }
 
     /// Whether a host that does not answer may act on an offer. No one else may get the VM then.
-    pub(super) fn has_unanswered_offers(&self, now: Duration) -> bool {
+    pub(crate) fn has_unanswered_offers(&self, now: Duration) -> bool {
         self.notes.open_offers.values().any(|it| !self.is_answering(now, it.standby))
     }
 

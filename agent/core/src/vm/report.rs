@@ -38,6 +38,7 @@ impl VmReconciler {
             _ if self.stops_with_host() => (self.reported_state, HOST_SHUTDOWN),
             _ if self.is_held_off() => (self.reported_state, self.hold_reason()),
             _ if self.awaits_lease() => (self.reported_state, NO_LEASE),
+            _ if self.is_stalled_by_standby() => (self.reported_state, ObservedVm::AWAITS_STANDBY),
             _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
             _ => (self.reported_state, self.drift_message.as_str()),
         };

@@ -18,6 +18,18 @@ use super::retry::{RetryKind, truncate_reason};
 use super::transition::{VmPhase, VmStep};
 use super::{AbandonState, TaskOutcome, UNREACHABLE, VmReconciler, VmTask};
 
+/// Whether the standby host may still make a claim that the VM's desired state forbids.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Retraction {
+    /// It may not.
+    #[default]
+    Done,
+    /// The offer is being withdrawn, which takes a round trip and is not worth a report.
+    Pending,
+    /// The standby host does not answer.
+    Stalled,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct StorageState {
     /// The move that the task in flight carries out.
@@ -28,8 +40,7 @@ pub(super) struct StorageState {
     lacks_lease: bool,
     /// Whether the standby host may have taken the VM over by hand while this host was off.
     awaits_standby: bool,
-    /// Whether the standby host may still claim the VM, although its desired state forbids that.
-    awaits_retraction: bool,
+    retraction: Retraction,
     /// The origin with which the disks were last prepared.
     pub(super) prepared_from: DiskOrigin,
     /// The VM's number of rollbacks at that time.
@@ -62,9 +73,22 @@ impl VmReconciler {
     }
 
     /// Sets what the VM must wait for from its site. Returns whether that changed.
-    pub(crate) fn handle_site(&mut self, awaits_standby: bool, awaits_retraction: bool) -> bool {
-        self.storage.awaits_retraction = awaits_retraction;
-        std::mem::replace(&mut self.storage.awaits_standby, awaits_standby) != awaits_standby
+    pub(crate) fn handle_site(&mut self, awaits_standby: bool, retraction: Retraction) -> bool {
+        let before = (self.storage.awaits_standby, self.storage.retraction);
+        (self.storage.awaits_standby, self.storage.retraction) = (awaits_standby, retraction);
+        before != (awaits_standby, retraction)
+    }
+
+    pub(super) fn awaits_retraction(&self) -> bool {
+        self.storage.retraction != Retraction::Done
+    }
+
+    /// Whether a request waits for a standby host that does not answer.
+    pub(super) fn is_stalled_by_standby(&self) -> bool {
+        let is_forbidden = |step| self.storage_forbids(step);
+        self.storage.retraction == Retraction::Stalled
+            && (self.must_move_first()
+                || self.state.towards(self.goal()).1.is_some_and(is_forbidden))
     }
 
     /// Whether the VM must not start, because another host may be running it.
@@ -98,10 +122,10 @@ impl VmReconciler {
         let awaits_spec = self.move_outcome().is_some_and(has_switched);
         match step {
             VmStep::Prepare | VmStep::Define | VmStep::Start => {
-                awaits_spec || self.may_not_start() || self.storage.awaits_retraction
+                awaits_spec || self.may_not_start() || self.awaits_retraction()
             }
-            VmStep::Remove => awaits_spec || self.storage.awaits_retraction,
-            VmStep::Migrate => self.storage.awaits_retraction,
+            VmStep::Remove => awaits_spec || self.awaits_retraction(),
+            VmStep::Migrate => self.awaits_retraction(),
             _ => false,
         }
     }
@@ -136,7 +160,7 @@ impl VmReconciler {
     }
 
     pub(super) fn begin_move(&mut self) -> Option<VmTask> {
-        (self.state != VmPhase::Unknown && !self.storage.awaits_retraction).then(|| {
+        (self.state != VmPhase::Unknown && !self.awaits_retraction()).then(|| {
             self.enter(VmPhase::InAction);
             self.storage.moving.clone_from(&self.desired.disk_move);
             VmTask::MoveDisk(Arc::clone(&self.desired))

@@ -300,6 +300,21 @@ fn action_is_journaled_first_and_runs_once() {
 }
 
 #[test]
+fn request_that_waits_for_a_silent_standby_host_says_so() {
+    use novacron_protocol::wire::desired::ObservedVm;
+    let mut harness = VmHarness::new(|vm| vm.target = TargetState::Stopped);
+    harness.observe(Some(DomainState::Off));
+    assert!(harness.reconciler.handle_site(false, Retraction::Stalled));
+    assert_eq!(harness.reconciler.observed().reason, "", "no request waits");
+    harness.update(|vm| vm.target = TargetState::Absent);
+    assert_eq!(harness.next(), None);
+    assert_eq!(harness.reconciler.observed().reason, ObservedVm::AWAITS_STANDBY);
+    assert!(harness.reconciler.handle_site(false, Retraction::Done));
+    assert_eq!(harness.reconciler.observed().reason, "");
+    assert_eq!(harness.next(), Some("remove"));
+}
+
+#[test]
 fn action_waits_for_the_target_state() {
     let mut harness = VmHarness::new(|_| {});
     harness.observe(None);

@@ -3,6 +3,7 @@
 use novacron_protocol::cluster::upgrade::{Upgrade, UpgradeNodeState, UpgradePhase};
 use novacron_protocol::identity::pki::CaPhase;
 use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::desired::ObservedVm;
 
 use crate::constraints::{self, drain};
 use crate::outcome::Rejection;
@@ -205,6 +206,11 @@ impl State {
             };
             return step("scheduling", detail);
         };
+        if let ObservedState::Known { reason, .. } = self.observed(vm)
+            && reason == ObservedVm::AWAITS_STANDBY
+        {
+            return step("waiting", reason);
+        }
         if let Some(migration) = vm.status.migration.as_ref().filter(|_| vm.is_transferring()) {
             let to = self.host_name(Some(migration.peer));
             return step("transferring", format!("the VM is migrating from {host} to host {to}"));
