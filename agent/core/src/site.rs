@@ -403,7 +403,7 @@ impl SiteMember {
                     .vms
                     .standby
                     .iter()
-                    .filter(|(_, vm)| !vm.1)
+                    .filter(|(id, (known, is_ready))| !*is_ready || self.lacks_spec(**id, known))
                     .map(|(id, _)| *id)
                     .collect(),
             },

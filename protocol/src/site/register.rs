@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::tagged::is_default;
 use crate::limits::{LEASE_MAX, LEASE_RECORD_VMS_MAX, SITE_VOTERS_MAX};
 #[cfg(feature = "planted")]
 use crate::planted::{InjectedBug, is_injected};
@@ -80,6 +81,10 @@ pub struct Ownership {
     /// The time, on the clock of `host`, and the cause of the takeover. `None` if the control plane
     /// assigned the VM.
     pub takeover: Option<(Timestamp, TakeoverCause)>,
+    /// Only a host whose [`FailoverPlan::released_at`](crate::wire::site::FailoverPlan::released_at)
+    /// is at least this may claim the VM.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub released_at: Timestamp,
 }
 
 /// One value of a host's register.

@@ -165,6 +165,10 @@ pub struct FailoverPlan {
     pub disks: FailoverDisks,
     /// Whether a takeover may begin. It may not while the VM migrates, for example.
     pub is_armed: bool,
+    /// When the VM last gave up a disk or an address. An earlier spec must not be used for a
+    /// takeover, because another VM may have them now. It grows even if the leader's clock goes back.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub released_at: Timestamp,
 }
 
 /// The source of a VM's disks on the host that takes it over.

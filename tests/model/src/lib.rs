@@ -135,7 +135,14 @@ impl Model for SiteModel {
 
     fn init_states(&self) -> Vec<SiteState> {
         let (host, standby) = (host_id(HOLDER), host_id(STANDBY));
-        let offer = Ownership { epoch: 1, host, standby, has_disks: true, takeover: None };
+        let offer = Ownership {
+            epoch: 1,
+            host,
+            standby,
+            has_disks: true,
+            takeover: None,
+            released_at: Timestamp::ZERO,
+        };
         let state = |others: Vec<VoterId>| {
             let voters = [VoterId::Host(host)].into_iter().chain(others);
             let record = LeaseRecord {

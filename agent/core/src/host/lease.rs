@@ -273,7 +273,9 @@ impl HostReconciler {
             let may_be_taken = vm.failover.is_some()
                 || (vm.spec.ha.fails_over() && self.site.has_unverified_vms());
             let awaits_standby = may_be_taken && !self.site.is_confirmed();
-            let awaits_retraction = !may_be_claimed(&vm) && self.site.is_offered(vm.id, vm.epoch);
+            let is_obsolete = |offered| !may_be_claimed(&vm) || offered < released_at(&vm);
+            let awaits_retraction =
+                self.site.oldest_offer(vm.id, vm.epoch).is_some_and(is_obsolete);
             let retraction = match awaits_retraction {
                 true if self.site.has_unanswered_offers(now) => Retraction::Stalled,
                 true => Retraction::Pending,
@@ -307,13 +309,15 @@ impl HostReconciler {
         let (host, mut local) = (self.site.host(), LocalVms::default());
         let ownership = |vm: &DesiredVm, host, standby| {
             let taken = self.site.takeovers().get(&vm.id).filter(|it| it.epoch == vm.epoch);
-            taken.copied().unwrap_or(Ownership {
+            let known = taken.copied().unwrap_or(Ownership {
                 epoch: vm.epoch,
                 host,
                 standby,
                 has_disks: true,
                 takeover: None,
-            })
+                released_at: Timestamp::ZERO,
+            });
+            Ownership { released_at: released_at(vm), ..known }
         };
         for (vm, _) in self.vms().filter(|(vm, _)| vm.target != TargetState::Absent) {
             local.needs_voters |= vm.spec.needs_lease();
@@ -347,6 +351,10 @@ impl HostReconciler {
 /// Whether `vm` may start only with a lease. Its standby host may not know yet that this has changed.
 fn needs_lease(set: &DesiredSet, site: &SiteMember, vm: &DesiredVm) -> bool {
     (vm.spec.needs_lease() && !set.disarmed) || site.is_offered(vm.id, vm.epoch)
+}
+
+fn released_at(vm: &DesiredVm) -> Timestamp {
+    vm.failover.as_ref().map_or(Timestamp::ZERO, |plan| plan.released_at)
 }
 
 /// Whether the standby host of `vm` may take it over if this host is lost now.

@@ -158,6 +158,7 @@ mod tests {
             standby: host(standby),
             has_disks: true,
             takeover: None,
+            released_at: Timestamp::ZERO,
         };
         let voter = |it: &u128| Voter { id: VoterId::Host(host(*it)), installation: 1 };
         let record = LeaseRecord {
@@ -316,6 +317,41 @@ mod tests {
             settle(&mut member, at(201));
             assert!(!member.is_offered(vm_id(1), 0));
         }
+    }
+
+    #[test]
+    fn vm_is_claimed_only_with_a_spec_that_is_as_new_as_the_offer_requires() {
+        for (known_at, is_claimed) in [(0, false), (5, true), (9, true)] {
+            let mut member = booted(&[2], false, true);
+            hear_peer(&mut member, at(100));
+            let mut record = member.consensus.record(host(2)).unwrap().successor();
+            record.vms.get_mut(&vm_id(2)).unwrap().released_at = Timestamp(5);
+            member.learn(&record);
+            let mut vms = member.vms.clone();
+            vms.standby.get_mut(&vm_id(2)).unwrap().0.released_at = Timestamp(known_at);
+            member.handle_vms(vms);
+            assert_eq!(member.report(at(105)).status.unready.is_empty(), is_claimed);
+            assert_eq!(!member.handle_peer_off(at(106), host(2), at(105)).is_empty(), is_claimed);
+        }
+    }
+
+    #[test]
+    fn offer_of_an_old_spec_stays_open_until_the_standby_host_has_heard_of_the_new_one() {
+        let mut member = booted(&[2], true, true);
+        hear_peer(&mut member, at(100));
+        settle(&mut member, at(200));
+        let mut vms = member.vms.clone();
+        vms.owned.get_mut(&vm_id(1)).unwrap().0.released_at = Timestamp(5);
+        member.handle_vms(vms);
+        for seconds in [210, 220] {
+            settle(&mut member, at(seconds));
+        }
+        assert_eq!(own_record(&member).vms[&vm_id(1)].released_at, Timestamp(5));
+        assert_eq!(member.oldest_offer(vm_id(1), 0), Some(Timestamp::ZERO));
+
+        hear_peer(&mut member, at(221));
+        settle(&mut member, at(221));
+        assert_eq!(member.oldest_offer(vm_id(1), 0), Some(Timestamp(5)));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use novacron_protocol::site::register::{
     LeaseRecord, LeaseStatus, RecordVersion, TakeoverCause, Voter, VoterId,
 };
 use novacron_protocol::wire::site::{DesiredSite, SitePeer};
-use novacron_protocol::{Millis, VmId};
+use novacron_protocol::{Millis, Timestamp, VmId};
 
 use super::contact::Deadlines;
 use super::{HeldLease, SiteMember};
@@ -49,15 +49,21 @@ impl SiteMember {
 
     /// Whether the standby host of `vm` could claim it as of `epoch`, as far as the journal knows.
     pub(crate) fn is_offered(&self, vm: VmId, epoch: u64) -> bool {
+        self.oldest_offer(vm, epoch).is_some()
+    }
+
+    /// The lowest `released_at` among the offers for which [`Self::is_offered`] holds.
+    pub(crate) fn oldest_offer(&self, vm: VmId, epoch: u64) -> Option<Timestamp> {
         let host = self.options.host;
         let registers = [self.stored.registers.get(&host), self.consensus.registers().get(&host)];
-        let mut records = registers
+        let records = registers
             .into_iter()
             .flatten()
             .flat_map(|own| own.pending().into_iter().chain([&own.record]));
-        let mut notes = [&self.stored.notes, &self.notes].into_iter();
-        records.any(|it| it.vms.get(&vm).is_some_and(|vm| (vm.host, vm.epoch) == (host, epoch)))
-            || notes.any(|it| it.open_offers.get(&vm).is_some_and(|vm| vm.epoch == epoch))
+        let recorded = records.filter_map(|it| it.vms.get(&vm)).filter(|it| it.host == host);
+        let notes = [&self.stored.notes, &self.notes].into_iter();
+        let open = notes.filter_map(|it| it.open_offers.get(&vm));
+        recorded.chain(open).filter(|it| it.epoch == epoch).map(|it| it.released_at).min()
     }
 
     /// Tells the peers that the agent is about to exit. If the host `stays_up`, also asks for a

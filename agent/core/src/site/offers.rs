@@ -20,21 +20,31 @@ impl SiteMember {
         // A peer asks the BMC only once this host has its record.
         let has_met = site.only_peer().is_some_and(|it| self.consensus.record(it.id).is_some());
         if site.has_bmc && has_met {
-            offers.extend(self.offers_without_voters());
+            for (vm, mut offer) in self.offers_without_voters() {
+                // The standby host may not have heard that the offer now requires a newer spec.
+                if let Some(open) = offers.get(&vm).filter(|it| it.epoch == offer.epoch) {
+                    offer.released_at = offer.released_at.min(open.released_at);
+                }
+                offers.insert(vm, offer);
+            }
         }
         offers.retain(|_, it| !self.is_off(site, it.standby) && !self.is_revoked(it.standby));
         self.is_dirty |= offers != self.notes.open_offers;
         self.notes.open_offers = offers;
     }
 
-    /// Closes the withdrawn offers to `peer`, if its `reply` shows that it has the current record.
+    /// Closes the obsolete offers to `peer`, if its `reply` shows that it has the current record.
     pub(super) fn close_offers(&mut self, peer: HostId, reply: &RenewalReply) {
         let own = self.consensus.record(self.options.host).map(|it| it.version);
         let is_informed = !reply.needs_record && own == Some(reply.request.version);
         if is_informed && !self.notes.open_offers.is_empty() {
-            let (current, before) = (self.offers_without_voters(), self.notes.open_offers.len());
-            self.notes.open_offers.retain(|vm, it| it.standby != peer || current.contains_key(vm));
-            self.is_dirty |= self.notes.open_offers.len() != before;
+            let current = self.offers_without_voters();
+            let open = self.notes.open_offers.iter().filter_map(|(vm, it)| {
+                Some((*vm, *if it.standby == peer { current.get(vm)? } else { it }))
+            });
+            let offers = BTreeMap::from_iter(open);
+            self.is_dirty |= offers != self.notes.open_offers;
+            self.notes.open_offers = offers;
         }
     }
 

@@ -186,10 +186,17 @@ impl SiteMember {
             let is_current = (offer.host, offer.standby, offer.epoch)
                 == (known.host, known.standby, known.epoch)
                 && offer.host == record.host
+                && offer.released_at <= known.released_at
                 && self.notes.takeovers.get(id).is_none_or(|it| it.epoch <= offer.epoch);
             (*is_ready && is_current).then(|| (*id, offer.claimed(self.timestamp(now), cause)))
         };
         record.vms.iter().filter_map(claim).filter(|_| self.stopping.is_none()).collect()
+    }
+
+    /// Whether the host of `vm` offers it only with a newer spec than the `known` one.
+    pub(super) fn lacks_spec(&self, vm: VmId, known: &Ownership) -> bool {
+        let offer = self.consensus.record(known.host).and_then(|it| it.vms.get(&vm));
+        offer.is_some_and(|it| it.released_at > known.released_at)
     }
 
     /// Whether `peer` is asking for a lease, and so is alive.

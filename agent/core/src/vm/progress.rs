@@ -59,7 +59,8 @@ impl VmReconciler {
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
         // One-time actions must wait while the VM is kept stopped because the control plane is
         // unreachable. Reverting to a live snapshot, for example, would start the guest.
-        let may_run = self.hold.is_none() && self.host_shutdown.is_none();
+        let may_run =
+            self.hold.is_none() && self.host_shutdown.is_none() && !self.defers_live_update();
         (is_new && at_rest && may_run && self.owns_disks()).then(|| action.clone())
     }
 

@@ -6,12 +6,13 @@
 //! - A VM whose storage fences keeps running without a lease. It may have failed over, though, so
 //!   nothing else opens its disks.
 //! - A VM neither leaves the host nor gets other disks while its standby host could claim it.
+//!   It gives up a disk only once no claim can use the spec that has the disk.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::storage::disk_move::{DiskMove, DiskMoveOutcome, DiskMovePhase};
-use novacron_protocol::vm::{DiskOrigin, StopMode, TargetState};
+use novacron_protocol::vm::{DiskOrigin, OneShotKind, StopMode, TargetState};
 use novacron_protocol::wire::desired::DesiredVm;
 
 use super::retry::{RetryKind, truncate_reason};
@@ -83,11 +84,20 @@ impl VmReconciler {
         self.storage.retraction != Retraction::Done
     }
 
+    /// Whether an edit must wait, because it may detach a disk that the standby host would use.
+    pub(super) fn defers_live_update(&self) -> bool {
+        let action = self.desired.action.as_ref();
+        let due = action.filter(|it| it.number > self.counts.actions_started);
+        self.awaits_retraction()
+            && due.is_some_and(|it| matches!(it.kind, OneShotKind::LiveUpdate { .. }))
+    }
+
     /// Whether a request waits for a standby host that does not answer.
     pub(super) fn is_stalled_by_standby(&self) -> bool {
         let is_forbidden = |step| self.storage_forbids(step);
         self.storage.retraction == Retraction::Stalled
             && (self.must_move_first()
+                || self.defers_live_update()
                 || self.state.towards(self.goal()).1.is_some_and(is_forbidden))
     }
 

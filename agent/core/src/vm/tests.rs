@@ -315,6 +315,17 @@ fn request_that_waits_for_a_silent_standby_host_says_so() {
 }
 
 #[test]
+fn edit_waits_until_the_standby_host_cannot_claim_the_old_spec() {
+    let mut harness = VmHarness::running();
+    harness.update(|vm| vm.action = action(1, OneShotKind::LiveUpdate { complete: true }));
+    for (retraction, task) in [(Retraction::Pending, None), (Retraction::Done, Some("action"))] {
+        harness.reconciler.handle_site(false, retraction);
+        harness.journal();
+        assert_eq!(harness.next(), task);
+    }
+}
+
+#[test]
 fn action_waits_for_the_target_state() {
     let mut harness = VmHarness::new(|_| {});
     harness.observe(None);

@@ -1,9 +1,11 @@
 //! Sites, their voters, and the standby hosts of their VMs.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use novacron_protocol::limits::SITES_MAX;
+use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::site::register::Register;
 use novacron_protocol::version::Version;
@@ -45,4 +47,12 @@ pub struct Standby {
     /// The hardware that the VM gets there, if that host cannot provide the VM's pin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PlatformPin>,
+}
+
+/// An address that only one VM may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NicAddress {
+    /// An address on the managed network with this id.
+    Ip(ObjectId, IpAddr),
+    Mac(MacAddress),
 }

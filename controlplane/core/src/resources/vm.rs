@@ -325,6 +325,9 @@ pub struct StoredVmStatus {
     /// The previous standby host, and the first generation of its desired state without the VM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former_standby: Option<(HostId, Generation)>,
+    /// See [`FailoverPlan::released_at`](novacron_protocol::wire::site::FailoverPlan::released_at).
+    #[serde(default, skip_serializing_if = "tagged::is_default")]
+    pub released_at: Timestamp,
     /// The site of the host that an unplaced VM has lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former_site: Option<Box<str>>,
@@ -420,6 +423,7 @@ impl Default for StoredVmStatus {
             ports: Vec::new(),
             standby: None,
             former_standby: None,
+            released_at: Timestamp::ZERO,
             former_site: None,
         }
     }

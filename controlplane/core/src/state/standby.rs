@@ -6,6 +6,7 @@ use novacron_protocol::wire::site::FailoverPlan;
 use novacron_protocol::{ByteCount, HostId};
 
 use super::State;
+use crate::resources::site::NicAddress;
 use crate::resources::vm::{Vm, VmKey};
 
 impl State {
@@ -63,9 +64,23 @@ impl Vm {
         })
     }
 
+    /// The addresses of this VM that `other` does not have.
+    pub(crate) fn addresses_not_in(&self, other: &Self) -> Vec<NicAddress> {
+        let addresses = |vm: &Self| {
+            let ports = vm.status.ports.iter();
+            let ips = ports
+                .flat_map(|port| port.addresses.iter().map(|it| NicAddress::Ip(port.network, *it)));
+            let nics = vm.spec.networks.iter().enumerate();
+            let macs = nics.map(|(at, nic)| NicAddress::Mac(nic.mac_address(vm.meta.id, at)));
+            Vec::from_iter(ips.chain(macs))
+        };
+        let kept = addresses(other);
+        addresses(self).into_iter().filter(|it| !kept.contains(it)).collect()
+    }
+
     fn standby_bytes(&self) -> ByteCount {
         /// Upper bound of the encoded size of a [`FailoverPlan`].
-        const PLAN_BYTES_MAX: ByteCount = ByteCount(320);
+        const PLAN_BYTES_MAX: ByteCount = ByteCount(344);
         self.status.entry_bytes + PLAN_BYTES_MAX
     }
 }

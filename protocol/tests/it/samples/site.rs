@@ -18,7 +18,14 @@ fn host(number: u128) -> HostId {
 }
 
 fn offer() -> Ownership {
-    Ownership { epoch: 4, host: host(1), standby: host(2), has_disks: true, takeover: None }
+    Ownership {
+        epoch: 4,
+        host: host(1),
+        standby: host(2),
+        has_disks: true,
+        takeover: None,
+        released_at: Timestamp(3_600_000),
+    }
 }
 
 fn claim() -> Ownership {

@@ -498,6 +498,7 @@ impl Transaction<'_> {
             trash: held.trash,
             // The standby host may report later, and may have taken the VM over.
             standby: held.failover.clone().map(|plan| Standby { plan: *plan, pin: None }.into()),
+            released_at: held.failover.as_ref().map(|plan| plan.released_at).unwrap_or_default(),
             ..StoredVmStatus::default()
         };
         if let Some(old) = &before {

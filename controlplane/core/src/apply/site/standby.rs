@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{HaPolicy, TargetState};
+use novacron_protocol::vm::{DataDisk, HaPolicy, TargetState};
 use novacron_protocol::wire::site::{FailoverDisks, FailoverPlan};
-use novacron_protocol::{HostId, VmId};
+use novacron_protocol::{HostId, Millis, VmId};
 
 use super::SiteInputs;
 use crate::apply::transaction::Transaction;
@@ -27,6 +27,7 @@ impl Transaction<'_> {
         before: &SiteInputs,
         sites: &BTreeSet<String>,
     ) -> BTreeSet<HostId> {
+        self.note_releases(before);
         for id in self.vms_to_plan(before, sites) {
             let Some(vm) = self.vm(id) else { continue };
             let standby = self.plan_standby(vm).map(Box::new);
@@ -70,6 +71,21 @@ impl Transaction<'_> {
         paired
     }
 
+    /// Stamps the VMs that have given up something which a standby host may know as theirs.
+    fn note_releases(&mut self, before: &SiteInputs) {
+        let changes = self.resources.vms.changes_since(&before.vms);
+        let released = changes.filter_map(|it| {
+            let (old, new) = it.old.zip(it.new)?;
+            let is_known = old.status.standby.is_some() || old.status.former_standby.is_some();
+            // A record that was imported after a restore has its own stamp.
+            (is_known && new.status.released_at <= old.status.released_at && gives_up(old, new))
+                .then(|| (it.id, self.clock.max(old.status.released_at + Millis(1))))
+        });
+        for (id, at) in Vec::from_iter(released) {
+            self.update_vm(id, |status| status.released_at = at);
+        }
+    }
+
     fn vms_to_plan(&self, before: &SiteInputs, sites: &BTreeSet<String>) -> BTreeSet<VmId> {
         let facts = |host: &Host| {
             let status = &host.status;
@@ -103,7 +119,9 @@ impl Transaction<'_> {
     fn plan_standby(&self, vm: &Vm) -> Option<Standby> {
         let own = self.host_of(vm)?;
         if own.status.needs_resync && vm.spec.ha.fails_over() {
-            return vm.status.standby.as_deref().cloned();
+            let mut standby = vm.status.standby.as_deref()?.clone();
+            standby.plan.released_at = vm.status.released_at;
+            return Some(standby);
         }
         let host = self.choose_standby(vm)?;
         let disks = match vm.spec.ha {
@@ -126,7 +144,8 @@ impl Transaction<'_> {
         let is_armed = colocation::colocated(self, vm).iter().all(may_leave);
         let pin = vm.status.pin.as_ref().filter(|_| !platform::keeps_pin(vm, host));
         let pin = pin.and_then(|_| self.pin_on(vm, host));
-        Some(Standby { plan: FailoverPlan { partner: host.meta.id, disks, is_armed }, pin })
+        let (partner, released_at) = (host.meta.id, vm.status.released_at);
+        Some(Standby { plan: FailoverPlan { partner, disks, is_armed, released_at }, pin })
     }
 
     /// Returns the highest sequence number among the backups of `vm` in the catalog and the trash.
@@ -169,4 +188,15 @@ impl Transaction<'_> {
             false => current,
         }
     }
+}
+
+/// Whether `old` has a disk or an address that `new` does not have, or has in another pool.
+fn gives_up(old: &Vm, new: &Vm) -> bool {
+    let is_kept = |disk: &DataDisk| {
+        let is_same = |it: &DataDisk| it.name == disk.name && it.pool == disk.pool;
+        new.spec.disks.iter().any(is_same)
+    };
+    old.spec.root.pool != new.spec.root.pool
+        || !old.spec.disks.iter().all(is_kept)
+        || !old.addresses_not_in(new).is_empty()
 }

@@ -17,9 +17,9 @@ use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::power::PowerAction;
 use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
 use novacron_protocol::site::status::HostLossTolerance;
-use novacron_protocol::vm::{HaPolicy, VmState};
+use novacron_protocol::vm::{DataDisk, HaPolicy, VmSpec, VmState};
 use novacron_protocol::wire::site::LeaseReport;
-use novacron_protocol::{Digest, Labels, UserId};
+use novacron_protocol::{ByteCount, Digest, Labels, Timestamp, UserId};
 
 use super::sites::settle;
 use crate::fixture::{Fixture, code, event_lines, host, id, name, new_vm, operation, vm};
@@ -164,8 +164,14 @@ fn host_that_was_off_is_held_off_although_it_still_counts_as_connected() {
     apply_site(&mut lab, SiteCommand::Report { host: host(2), status, events: Vec::new() });
     let known = lab.state.host(host(1)).unwrap().status.generation;
     let epoch = lab.state.vm(vm(1)).unwrap().status.epoch;
-    let offer =
-        Ownership { epoch, host: host(1), standby: host(2), has_disks: true, takeover: None };
+    let offer = Ownership {
+        epoch,
+        host: host(1),
+        standby: host(2),
+        has_disks: true,
+        takeover: None,
+        released_at: Timestamp::ZERO,
+    };
     let ownership = offer.claimed(lab.clock(), TakeoverCause::Bmc);
     let takeovers = vec![ReportedTakeover { vm: vm(1), ownership, request: None }];
     apply_site(&mut lab, SiteCommand::LearnTakeovers { host: host(2), takeovers });
@@ -209,6 +215,25 @@ fn new_site_label_waits_for_an_unreachable_standby_host() {
 }
 
 #[test]
+fn only_an_edit_that_gives_something_up_outdates_the_spec_of_the_standby_host() {
+    let mut lab = shop_with_till();
+    let mut spec = lab.state.vm(vm(1)).unwrap().spec.clone();
+    let edit = |lab: &mut Fixture, spec: &VmSpec, operation| {
+        lab.edit(1, spec.clone(), operation).unwrap();
+        lab.report(1, VmState::Running, "").unwrap();
+        let [own, standby] = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap());
+        let stamps =
+            [&own.vms[0], &standby.standby[0]].map(|it| it.failover.as_ref().unwrap().released_at);
+        assert_eq!(stamps[0], stamps[1]);
+        stamps[0]
+    };
+    spec.disks.push(DataDisk::new(name("data"), ByteCount::mib(1)));
+    assert_eq!(edit(&mut lab, &spec, 901), Timestamp::ZERO);
+    spec.disks.clear();
+    assert!(edit(&mut lab, &spec, 902) > Timestamp::ZERO);
+}
+
+#[test]
 fn reported_takeover_does_not_hold_off_a_host_of_another_site() {
     let mut lab = shop_with_till();
     let status = LeaseReport { unreachable: [host(3)].into(), ..LeaseReport::default() };
@@ -216,7 +241,14 @@ fn reported_takeover_does_not_hold_off_a_host_of_another_site() {
     let fence = lab.state.host(host(3)).unwrap().status.fence;
     let epoch = lab.state.vm(vm(1)).unwrap().status.epoch + 1;
     let takeover = Some((lab.clock(), TakeoverCause::Bmc));
-    let ownership = Ownership { epoch, host: host(1), standby: host(3), has_disks: true, takeover };
+    let ownership = Ownership {
+        epoch,
+        host: host(1),
+        standby: host(3),
+        has_disks: true,
+        takeover,
+        released_at: Timestamp::ZERO,
+    };
     let takeovers = vec![ReportedTakeover { vm: vm(1), ownership, request: None }];
     apply_site(&mut lab, SiteCommand::LearnTakeovers { host: host(1), takeovers });
     assert_eq!(lab.state.vm(vm(1)).unwrap().status.epoch, epoch);
