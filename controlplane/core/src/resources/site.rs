@@ -11,7 +11,7 @@ use novacron_protocol::site::register::Register;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::PlatformPin;
 use novacron_protocol::wire::site::FailoverPlan;
-use novacron_protocol::{HostId, ObjectId};
+use novacron_protocol::{Generation, HostId, ObjectId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -55,4 +55,13 @@ pub enum NicAddress {
     /// An address on the managed network with this id.
     Ip(ObjectId, IpAddr),
     Mac(MacAddress),
+}
+
+/// An address that a VM has given up, but would get back in a takeover with an old spec.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldAddress {
+    pub address: NicAddress,
+    pub standby: HostId,
+    /// The first generation of the desired state of `standby` without the address.
+    pub generation: Generation,
 }

@@ -44,7 +44,7 @@ use self::replica::ReplicaSet;
 use crate::resources::ResourceId;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::scheduling::group::GroupMembership;
-use crate::resources::site::Standby;
+use crate::resources::site::{HeldAddress, NicAddress, Standby};
 use crate::store::{Manifest, Object, Spec};
 
 /// Encoded size of the name and list header of [`DesiredVm::ports`].
@@ -106,6 +106,7 @@ impl Spec for VmSpec {
         .chain(vm.preemptor().map(VmKey::VictimOf))
         .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
         .chain(vm.status.ports.iter().flat_map(|port| VmKey::of_port(vm, port)))
+        .chain(vm.status.held_addresses.iter().flat_map(VmKey::of_held))
         .chain(nics.map(|(at, nic)| VmKey::MacAddress(nic.mac_address(vm.meta.id, at))))
         .collect()
     }
@@ -167,9 +168,19 @@ pub enum VmKey {
     RecoversDisks,
     /// Indexes VMs by the trash entry that they are moving to, or being restored from.
     Trash(ObjectId),
+    /// Indexes VMs by the standby hosts in [`StoredVmStatus::held_addresses`].
+    HoldsAddressFor(HostId),
 }
 
 impl VmKey {
+    fn of_held(held: &HeldAddress) -> [Self; 2] {
+        let address = match held.address {
+            NicAddress::Ip(network, address) => Self::Address(network, address),
+            NicAddress::Mac(address) => Self::MacAddress(address),
+        };
+        [address, Self::HoldsAddressFor(held.standby)]
+    }
+
     fn of_port(vm: &Vm, port: &NetworkPort) -> impl Iterator<Item = Self> {
         let id = port.network;
         (vm.serving_hosts())
@@ -328,6 +339,9 @@ pub struct StoredVmStatus {
     /// See [`FailoverPlan::released_at`](novacron_protocol::wire::site::FailoverPlan::released_at).
     #[serde(default, skip_serializing_if = "tagged::is_default")]
     pub released_at: Timestamp,
+    /// The former addresses that no other VM may get yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held_addresses: Vec<HeldAddress>,
     /// The site of the host that an unplaced VM has lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former_site: Option<Box<str>>,
@@ -424,6 +438,7 @@ impl Default for StoredVmStatus {
             standby: None,
             former_standby: None,
             released_at: Timestamp::ZERO,
+            held_addresses: Vec::new(),
             former_site: None,
         }
     }

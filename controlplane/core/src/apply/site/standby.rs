@@ -13,11 +13,15 @@ use novacron_protocol::{HostId, Millis, VmId};
 use super::SiteInputs;
 use crate::apply::transaction::Transaction;
 use crate::constraints::{colocation, platform};
+use crate::outcome::Rejection;
 use crate::resources::backup::catalog::Backup;
 use crate::resources::host::Host;
-use crate::resources::site::Standby;
-use crate::resources::vm::Vm;
+use crate::resources::site::{HeldAddress, Standby};
+use crate::resources::vm::{Vm, VmKey};
 use crate::store::ObjectChange;
+
+/// Maximum number of former addresses that a VM holds for its standby hosts.
+const HELD_ADDRESSES_MAX: usize = 256;
 
 impl Transaction<'_> {
     /// Updates the plans that the command may have affected. Returns the hosts whose partners have
@@ -28,6 +32,7 @@ impl Transaction<'_> {
         sites: &BTreeSet<String>,
     ) -> BTreeSet<HostId> {
         self.note_releases(before);
+        self.free_held_addresses(before);
         for id in self.vms_to_plan(before, sites) {
             let Some(vm) = self.vm(id) else { continue };
             let standby = self.plan_standby(vm).map(Box::new);
@@ -69,6 +74,43 @@ impl Transaction<'_> {
         // A standby host is an endpoint of an overlay already, so that a takeover needs no update.
         networks.into_iter().for_each(|network| self.publish_peers(network));
         paired
+    }
+
+    /// Keeps the addresses that an edit takes from `vm` until its standby host knows of that. The
+    /// VM's host may fail before it can withdraw its offer of the old spec.
+    pub(crate) fn hold_addresses(&self, vm: &Vm, edited: &mut Vm) -> Result<(), Rejection> {
+        let current = vm.standby_host().and_then(|id| self.host(id));
+        for host in current.into_iter().chain(self.uninformed_standby(vm)) {
+            let (standby, generation) = (host.meta.id, host.status.generation.next());
+            let released = vm.addresses_not_in(edited).into_iter();
+            let held = &mut edited.status.held_addresses;
+            held.extend(released.map(|address| HeldAddress { address, standby, generation }));
+            if held.len() > HELD_ADDRESSES_MAX {
+                return Err(conflict!(
+                    "cannot release more addresses of {vm}: its standby {host} has not heard of \
+                     the earlier edits"
+                )
+                .on("networks"));
+            }
+        }
+        Ok(())
+    }
+
+    fn free_held_addresses(&mut self, before: &SiteInputs) {
+        let mut freed = Vec::new();
+        for ObjectChange { id, new, .. } in self.resources.hosts.changes_since(&before.hosts) {
+            let live = new.filter(|it| it.status.connectivity != Connectivity::Down);
+            let is_needed = |held: &HeldAddress| {
+                held.standby != id || live.is_some_and(|it| it.status.accepted < held.generation)
+            };
+            for vm in self.resources.vms.with_key(&VmKey::HoldsAddressFor(id)) {
+                let held = vm.status.held_addresses.iter().filter(|it| !is_needed(it));
+                freed.extend(held.map(|it| (vm.meta.id, *it)));
+            }
+        }
+        for (vm, held) in freed {
+            self.update_vm(vm, |status| status.held_addresses.retain(|it| *it != held));
+        }
     }
 
     /// Stamps the VMs that have given up something which a standby host may know as theirs.

@@ -134,6 +134,7 @@ impl Transaction<'_> {
         (changed.status.boot, changed.status.media) = (boot, media);
         changed.status.ports = self.plan_ports(&changed, Some(vm))?;
         self.check_released_addresses(vm, &changed)?;
+        self.hold_addresses(vm, &mut changed)?;
         if !self.is_from_0_2 {
             keep_snapshot_needs(vm, &mut changed);
             changed.status.disk_ids.0.retain(|name, _| !detached.contains(name));

@@ -213,7 +213,12 @@ impl PortPlanner<'_> {
     }
 
     fn is_free(&self, network: &Network, address: IpAddr) -> bool {
-        self.state.holders(network.meta.id, address).next().is_none()
+        // A VM may take back an address that it only holds for its standby host.
+        let is_own_former = |holder: &Vm| {
+            holder.meta.id == self.vm.meta.id
+                && !holder.status.ports.iter().any(|port| port.addresses.contains(&address))
+        };
+        self.state.holders(network.meta.id, address).all(is_own_former)
             && !self.ports.iter().any(|port| port.addresses.contains(&address))
     }
 }

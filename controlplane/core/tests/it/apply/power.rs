@@ -234,6 +234,21 @@ fn only_an_edit_that_gives_something_up_outdates_the_spec_of_the_standby_host() 
 }
 
 #[test]
+fn address_is_free_only_once_the_standby_host_knows_that_it_was_given_up() {
+    let (mut lab, mut other) = (shop_with_till(), new_vm(2, "other"));
+    let mut spec = lab.state.vm(vm(1)).unwrap().spec.clone();
+    other.spec.networks[0].mac = Some(spec.networks[0].mac_address(vm(1), 0));
+    spec.networks.clear();
+    lab.edit(1, spec, 901).unwrap();
+    let refusal = lab.apply(VmCommand::Create(other.clone())).unwrap_err();
+    assert!(refusal.message.contains("already has a NIC"), "{refusal:?}");
+
+    let generation = lab.state.host(host(2)).unwrap().status.generation;
+    lab.apply(HostCommand::Observe { host: host(2), generation, vms: Vec::new() }).unwrap();
+    lab.apply(VmCommand::Create(other)).unwrap();
+}
+
+#[test]
 fn reported_takeover_does_not_hold_off_a_host_of_another_site() {
     let mut lab = shop_with_till();
     let status = LeaseReport { unreachable: [host(3)].into(), ..LeaseReport::default() };
