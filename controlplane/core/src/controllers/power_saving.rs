@@ -2,7 +2,7 @@
 //!
 //! A request that finds no room is refused at once, and a server takes minutes to boot. So a host is off
 //! only while another empty host of its site could do its work. The host's cordon is all the state
-//! that a new leader needs.
+//! that a new leader needs. It does not say which step came last, so that leader assumes a shutdown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +46,12 @@ impl PowerSavingController {
         let earlier = std::mem::take(&mut self.unneeded_since);
         for host in state.hosts() {
             let id = host.meta.id;
+            if host.is_saving_power() {
+                // A host counts as connected for a while after an earlier leader has shut it down.
+                // Without its cordon, nothing would switch it on again.
+                let since = if host.is_connected() { at } else { Timestamp(0) };
+                self.last_step.entry(id).or_insert((PowerStep::PowerOff, since));
+            }
             let last = self.last_step.get(&id).copied();
             let pending = last.filter(|(_, since)| at < *since + TRANSITION_TIMEOUT).map(|it| it.0);
             if !host.is_saving_power() {

@@ -19,7 +19,7 @@ use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
 use novacron_protocol::site::status::HostLossTolerance;
 use novacron_protocol::vm::{DataDisk, HaPolicy, VmSpec, VmState};
 use novacron_protocol::wire::site::LeaseReport;
-use novacron_protocol::{ByteCount, Digest, Labels, Timestamp, UserId};
+use novacron_protocol::{ByteCount, Digest, HostId, Labels, Timestamp, UserId};
 
 use super::sites::settle;
 use crate::fixture::{Fixture, code, event_lines, host, id, name, new_vm, operation, vm};
@@ -271,9 +271,9 @@ fn reported_takeover_does_not_hold_off_a_host_of_another_site() {
     assert_eq!((stranger.fence, stranger.leftovers.len()), (fence, 0));
 }
 
-#[test]
-fn empty_host_is_off_only_while_its_site_has_a_spare_one() {
-    let (mut lab, mut controller) = (Fixture::new(), PowerSavingController::default());
+/// Four hosts of one site, of which 1 and 4 are empty. Host 1 has a BMC.
+fn half_empty_site() -> Fixture {
+    let mut lab = Fixture::new();
     for n in 1..=4 {
         lab.add_host(n, 8, 8);
     }
@@ -281,21 +281,41 @@ fn empty_host_is_off_only_while_its_site_has_a_spare_one() {
     lab.run_vm(3, "vm3", 3);
     add_key(&mut lab, 1);
     set_bmc(&mut lab, b"stored");
-    let mut steps_after = |lab: &mut Fixture, seconds: u64| {
-        lab.now += seconds;
-        controller.reconcile(&lab.state, lab.clock())
-    };
-    let set_connectivity = |lab: &mut Fixture, connectivity| {
-        lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(1), connectivity)] }).unwrap();
-    };
-    assert!(steps_after(&mut lab, 0).is_empty() && steps_after(&mut lab, 3_600).is_empty());
+    lab
+}
+
+fn consolidate(lab: &mut Fixture) {
     let settings = serde_json::from_str(r#"{"mode": "automatic", "goal": "consolidate"}"#).unwrap();
     lab.apply(RebalanceCommand::Configure(settings)).unwrap();
+}
+
+fn cordon_to_save_power(lab: &mut Fixture) {
+    let reason = POWER_SAVING_CORDON.to_owned();
+    lab.apply(HostCommand::Cordon { host: host(1), reason }).unwrap();
+}
+
+fn set_connectivity(lab: &mut Fixture, connectivity: Connectivity) {
+    lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(1), connectivity)] }).unwrap();
+}
+
+/// Returns the controller of a new leader, as a function that lets some seconds pass and reconciles.
+fn new_leader() -> impl FnMut(&mut Fixture, u64) -> Vec<(HostId, PowerStep)> {
+    let mut controller = PowerSavingController::default();
+    move |lab, seconds| {
+        lab.now += seconds;
+        controller.reconcile(&lab.state, lab.clock())
+    }
+}
+
+#[test]
+fn empty_host_is_off_only_while_its_site_has_a_spare_one() {
+    let (mut lab, mut steps_after) = (half_empty_site(), new_leader());
+    assert!(steps_after(&mut lab, 0).is_empty() && steps_after(&mut lab, 3_600).is_empty());
+    consolidate(&mut lab);
     assert!(steps_after(&mut lab, 0).is_empty(), "the cooldown comes first");
     assert_eq!(steps_after(&mut lab, 3_600), [(host(1), PowerStep::PowerOff)]);
 
-    let reason = POWER_SAVING_CORDON.to_owned();
-    lab.apply(HostCommand::Cordon { host: host(1), reason }).unwrap();
+    cordon_to_save_power(&mut lab);
     assert!(steps_after(&mut lab, 5).is_empty());
     set_connectivity(&mut lab, Connectivity::Disconnected);
     assert!(steps_after(&mut lab, 3_600).is_empty());
@@ -306,4 +326,30 @@ fn empty_host_is_off_only_while_its_site_has_a_spare_one() {
     assert_eq!(steps_after(&mut lab, 300), [(host(1), PowerStep::PowerOn)]);
     set_connectivity(&mut lab, Connectivity::Connected);
     assert_eq!(steps_after(&mut lab, 5), [(host(1), PowerStep::Resume)]);
+}
+
+#[test]
+fn host_that_the_previous_leader_has_just_shut_down_comes_on_again() {
+    let (mut lab, mut steps_after) = (half_empty_site(), new_leader());
+    consolidate(&mut lab);
+    cordon_to_save_power(&mut lab);
+    assert!(steps_after(&mut lab, 1).is_empty(), "it only seems to be connected");
+    set_connectivity(&mut lab, Connectivity::Disconnected);
+    assert!(steps_after(&mut lab, 30).is_empty());
+
+    lab.run_vm(4, "vm4", 4);
+    assert_eq!(steps_after(&mut lab, 5), [(host(1), PowerStep::PowerOn)]);
+    let mut steps_after = new_leader();
+    assert_eq!(steps_after(&mut lab, 1), [(host(1), PowerStep::PowerOn)]);
+    set_connectivity(&mut lab, Connectivity::Connected);
+    assert_eq!(steps_after(&mut lab, 60), [(host(1), PowerStep::Resume)]);
+}
+
+#[test]
+fn new_leader_uncordons_a_host_that_stays_up() {
+    let (mut lab, mut steps_after) = (half_empty_site(), new_leader());
+    consolidate(&mut lab);
+    cordon_to_save_power(&mut lab);
+    assert!(steps_after(&mut lab, 1).is_empty() && steps_after(&mut lab, 299).is_empty());
+    assert_eq!(steps_after(&mut lab, 2), [(host(1), PowerStep::Resume)]);
 }
