@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use novacron_protocol::OperationId;
 use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::backup::restore::{DesiredRestore, RestorePurpose};
 use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::{Name, ObjectId, OperationId};
 use novacron_repository::store::Throttle;
 
 use super::context::{JobContext, JobInput, RestoreError};
@@ -16,12 +16,17 @@ use super::job;
 use super::live::LiveRestore;
 use crate::backup::search::FoundBackup;
 use crate::storage::copy::DiskCopier;
+use crate::storage::layout::VmFiles;
 
 /// Why a restore on site is refused or has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocalRestoreError {
-    #[error("it has a disk in a shared pool, which only the control plane can restore")]
-    Shared,
+    #[error(
+        "it has a disk in shared pool {pool}, which another host could take over half restored; \
+         when the control plane is reachable, run `novacron backup restore {backup} --in-place`; \
+         until then, `novacron backup offline export` can copy the data out of the backup"
+    )]
+    Shared { pool: Name, backup: ObjectId },
     #[error("it no longer has disk {0}, which only the control plane can add")]
     RemovedDisk(String),
     #[error("the backup lacks one of its disks, so its snapshots would be lost")]
@@ -47,10 +52,7 @@ impl LocalRestore {
         backup: &FoundBackup,
         copier: &DiskCopier,
     ) -> Result<Self, LocalRestoreError> {
-        // The control plane could give such disks to another host while they are being replaced.
-        if !copier.vms.shared_pools(vm).is_empty() {
-            return Err(LocalRestoreError::Shared);
-        }
+        check_pools(&copier.vms, vm, backup.id)?;
         let (own, saved) = (&vm.spec.disks, &backup.metadata.disks);
         let mut data = saved.iter().filter(|disk| disk.name.as_str() != ROOT_DISK);
         if let Some(removed) = data.find(|disk| own.iter().all(|it| it.name != disk.name)) {
@@ -100,5 +102,32 @@ impl LocalRestore {
             (Ok(()), Ok(_)) => Err(LocalRestoreError::Unchanged(error.to_string())),
             _ => Err(LocalRestoreError::Unfinished(error.to_string())),
         }
+    }
+}
+
+/// Refuses a VM with a disk in a shared pool. The disks are replaced one by one, and only this host
+/// has the record that completes that after a crash. A host that got the VM meanwhile would know
+/// nothing of the restore, and find a disk missing or a mix of old and new ones.
+fn check_pools(files: &VmFiles, vm: &DesiredVm, backup: ObjectId) -> Result<(), LocalRestoreError> {
+    let pool = files.shared_pools(vm).into_iter().next().cloned();
+    pool.map_or(Ok(()), |pool| Err(LocalRestoreError::Shared { pool, backup }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{desired_vm, with_shared_pool};
+
+    #[test]
+    fn refusal_of_a_shared_disk_names_the_pool_and_the_command_to_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, mut vm) = (with_shared_pool(dir.path(), "nas").1, desired_vm(1));
+        let backup = ObjectId::from_uuid(uuid::Uuid::from_u128(7));
+        check_pools(&files, &vm, backup).unwrap();
+
+        vm.spec.root.pool = Some("nas".parse().unwrap());
+        let error = check_pools(&files, &vm, backup).unwrap_err().to_string();
+        assert!(error.contains("shared pool nas"), "{error}");
+        assert!(error.contains(&format!("`novacron backup restore {backup} --in-place`")));
     }
 }
