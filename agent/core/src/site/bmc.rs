@@ -92,7 +92,6 @@ mod tests {
     use std::sync::Arc;
 
     use novacron_protocol::power::{BmcPassword, BmcProtocol, BmcSettings};
-    use novacron_protocol::site::FailoverTimers;
     use novacron_protocol::site::register::{
         LeaseRecord, LeaseStatus, Ownership, RecordVersion, Register, Voter,
     };
@@ -101,16 +100,9 @@ mod tests {
     use novacron_protocol::{Generation, Millis, Timestamp};
 
     use super::*;
+    use crate::site::testing::{at, empty_site, host};
     use crate::site::{LocalVms, SiteOptions, SiteState};
     use crate::vm::testing::{desired_vm, vm_id};
-
-    fn host(number: u128) -> HostId {
-        HostId::from_uuid(vm_id(number).as_uuid())
-    }
-
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     fn site(has_bmc: bool) -> DesiredSite {
         let settings = BmcSettings {
@@ -132,21 +124,7 @@ mod tests {
             rejoined_at: None,
             bmc: Some(Box::new(BmcAccess { settings, password: BmcPassword::default() })),
         };
-        DesiredSite {
-            name: "shop".to_owned(),
-            timers: FailoverTimers::default(),
-            time_zone: "UTC".to_owned(),
-            link_caps: None,
-            ups: None,
-            witness: 0,
-            is_voter: true,
-            has_bmc,
-            peers: vec![peer],
-            others: [].into(),
-            rejoined: [].into(),
-            removed: [].into(),
-            credentials: Vec::new(),
-        }
+        DesiredSite { has_bmc, peers: vec![peer], ..empty_site() }
     }
 
     /// Returns host 1, which has just booted. It is the standby host of VM 2 on host 2, whose lease

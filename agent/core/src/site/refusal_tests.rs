@@ -3,46 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::site::FailoverTimers;
+use novacron_protocol::Generation;
 use novacron_protocol::site::lease::HostLease;
 use novacron_protocol::site::register::{
     Ballot, LeaseRecord, LeaseStatus, Proposal, RecordVersion, Register, Voter, VoterId,
 };
 use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::site::{DesiredSite, Renewal, RenewalReply, SiteMessage};
-use novacron_protocol::{Generation, HostId};
 
 use super::SiteMember;
 use super::consensus::LeaseConsensus;
-use super::testing::with_voters;
-use crate::vm::testing::vm_id;
-
-fn host(number: u128) -> HostId {
-    HostId::from_uuid(vm_id(number).as_uuid())
-}
-
-fn at(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
+use super::testing::{at, empty_site, host, with_voters};
 
 /// Returns host 1 of a site with the hosts 2 and 3, which vote on its lease of 20 s.
 fn member() -> SiteMember {
     let (stored, options) = with_voters();
-    let site = DesiredSite {
-        name: "shop".to_owned(),
-        timers: FailoverTimers::default(),
-        time_zone: "UTC".to_owned(),
-        link_caps: None,
-        ups: None,
-        credentials: Vec::new(),
-        witness: 0,
-        is_voter: true,
-        has_bmc: false,
-        peers: Vec::new(),
-        others: [host(2), host(3)].into(),
-        rejoined: [].into(),
-        removed: [].into(),
-    };
+    let site = DesiredSite { others: [host(2), host(3)].into(), ..empty_site() };
     let set = DesiredSet { site: Some(Box::new(site)), ..DesiredSet::default() };
     let mut member = SiteMember::new(at(0), options, stored);
     member.handle_assigned(Arc::new(set));

@@ -1,18 +1,43 @@
-//! Stands for the voters of a host in tests that are not about the lease protocol.
+//! Test fixtures: a site, and voters for the tests that are not about the lease protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_protocol::site::FailoverTimers;
 use novacron_protocol::site::register::{
     LeaseRecord, LeaseStatus, RecordVersion, Register, Voter, VoterId,
 };
+use novacron_protocol::wire::site::DesiredSite;
 use novacron_protocol::{HostId, Millis, Timestamp};
 
 use super::{SiteMember, SiteOptions, SiteState};
 use crate::vm::testing::vm_id;
 
-fn host(number: u128) -> HostId {
+pub(super) fn host(number: u128) -> HostId {
     HostId::from_uuid(vm_id(number).as_uuid())
+}
+
+pub(super) fn at(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// Returns a site without other hosts, as its voter sees it.
+pub(super) fn empty_site() -> DesiredSite {
+    DesiredSite {
+        name: "shop".to_owned(),
+        timers: FailoverTimers::default(),
+        time_zone: "UTC".to_owned(),
+        link_caps: None,
+        ups: None,
+        witness: 0,
+        is_voter: true,
+        has_bmc: false,
+        peers: Vec::new(),
+        others: [].into(),
+        rejoined: [].into(),
+        removed: [].into(),
+        credentials: Vec::new(),
+    }
 }
 
 /// Returns the state of a host that needs a grant from another host for a lease of 20 s.
