@@ -10,6 +10,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use futures_util::future::join_all;
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::metrics::query::{
@@ -42,15 +43,46 @@ pub enum QueryScope {
     /// Everything, including the series of deleted VMs.
     All,
     /// The VMs of `projects`, and optionally the hosts' and members' own series.
-    Limited { projects: Vec<Name>, hosts: bool, members: bool },
+    Limited { projects: Vec<Name>, hosts: bool, members: bool, sites: SiteScope },
+}
+
+/// The further series that roles in sites let a query read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SiteScope {
+    /// The sites whose hosts' own series are included.
+    pub(crate) hosts: Vec<Name>,
+    /// The sites whose VMs are included.
+    pub(crate) vms: Vec<Name>,
+    /// Limits those VMs to one project.
+    pub(crate) project: Option<Name>,
+}
+
+impl SiteScope {
+    fn includes(&self, state: &State, source: Peer, key: &SeriesKey) -> bool {
+        let Peer::Host(host) = source else { return false };
+        let is_in = |sites: &[Name], object: ResourceId| {
+            sites.iter().any(|site| state.site_of_object(object) == Some(site.as_str()))
+        };
+        let Some(vm) = key.vm else { return is_in(&self.hosts, ResourceId::Host(host)) };
+        // A series names its host, so a VM's history in another site stays hidden.
+        is_in(&self.vms, ResourceId::Host(host))
+            && is_in(&self.vms, ResourceId::Vm(vm))
+            && self
+                .project
+                .as_ref()
+                .is_none_or(|it| state.project_of(ResourceId::Vm(vm)) == Some(it))
+    }
 }
 
 impl QueryScope {
     /// Returns the visible labels of a series, or `None` if it is outside the scope.
     fn labels(&self, state: &State, source: Peer, key: &SeriesKey) -> Option<SeriesLabels> {
-        let Self::Limited { projects, hosts, members } = self else {
+        let Self::Limited { projects, hosts, members, sites } = self else {
             return Some(series_labels(state, source, key));
         };
+        if sites.includes(state, source, key) {
+            return Some(series_labels(state, source, key));
+        }
         let is_visible = match (key.vm, source) {
             (Some(vm), _) => projects.contains(&state.vm(vm)?.meta.project),
             (None, Peer::Host(_)) => *hosts,

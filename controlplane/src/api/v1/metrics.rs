@@ -25,7 +25,7 @@ use crate::api::http::extract::bad_param;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, QueryParams};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, RouteGroup, routes};
-use crate::telemetry::query::{QueryOrigin, QueryScope};
+use crate::telemetry::query::{QueryOrigin, QueryScope, SiteScope};
 
 /// Maximum number of points in all results of a batch.
 const BATCH_POINTS_MAX: usize = 1_000_000;
@@ -40,7 +40,8 @@ pub(super) fn group() -> RouteGroup {
 /// Query the history of a metric.
 ///
 /// Series of VMs need `read vms` in their project, those of hosts `read hosts`, and those of
-/// members `read metrics`. A query that is too large fails with `limit-reached`.
+/// members `read metrics`. A role in a site covers the site's hosts and VMs. A query that is too
+/// large fails with `limit-reached`.
 #[utoipa::path(get, path = "/api/v1/metrics/query",
     params(
         ("metric" = String, Query, description = "Name of the metric"),
@@ -73,7 +74,7 @@ async fn query(mut ctx: RequestContext) -> ApiResult {
     let all_projects = ctx.params.flag("all_projects")?;
     let read = ctx.read().await?;
     admit(&ctx, &read.state, &query.metric, all_projects)?;
-    let scope = scope_of(&ctx, &read.state, all_projects);
+    let scope = scope_with_sites(&ctx, &read.state, all_projects);
     let origin = origin_of(&ctx, &read.state);
     let result = ctx.api.queries.run_from(origin, &query, &range, &scope).await.map_err(problem)?;
     Ok(ApiResponse::ok(&result).read_from(&read))
@@ -104,7 +105,7 @@ async fn batch(mut ctx: RequestContext) -> ApiResult {
     })?;
     let all_projects = ctx.params.flag("all_projects")?;
     let read = ctx.read().await?;
-    let scope = scope_of(&ctx, &read.state, all_projects);
+    let scope = scope_with_sites(&ctx, &read.state, all_projects);
     let (mut results, mut points) = (Vec::new(), 0);
     for (query, range) in &queries {
         admit(&ctx, &read.state, &query.metric, all_projects)?;
@@ -179,7 +180,7 @@ fn take_range(params: &mut QueryParams, now: Timestamp) -> Result<QueryRange, Ap
 }
 
 /// Explains a missing permission, which would otherwise give an empty result, and applies the
-/// project's rate limit. Access to each series is decided by [`scope_of`], never by its name.
+/// project's rate limit. Access to each series is decided by its scope, never by its name.
 fn admit(
     ctx: &RequestContext,
     state: &State,
@@ -193,7 +194,11 @@ fn admit(
         _ if all_projects => return Ok(()),
         _ => AccessKind::Vms,
     };
-    authorize(state, &ctx.caller, RouteAccess::Needs(Verb::Read, kind))?;
+    if let Err(denial) = authorize(state, &ctx.caller, RouteAccess::Needs(Verb::Read, kind)) {
+        // A site's users can name any project, so they are not charged to its rate limit.
+        let held = state.permissions_in_any_site(&ctx.caller.principal);
+        return if held.contains(Verb::Read, kind) { Ok(()) } else { Err(denial) };
+    }
     match state.project(ctx.project().as_str()) {
         Some(project) if kind.in_project() => ctx.api.limits.admit_project(project),
         _ => Ok(()),
@@ -210,7 +215,25 @@ pub(super) fn origin_of(ctx: &RequestContext, state: &State) -> QueryOrigin {
     }
 }
 
-/// Returns the series that the caller may read.
+/// Returns all series that the caller may read.
+fn scope_with_sites(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
+    let mut scope = scope_of(ctx, state, all_projects);
+    if let QueryScope::Limited { sites, .. } = &mut scope {
+        let held = state.permissions_by_site(&ctx.caller.principal);
+        let reading = |kind: AccessKind| -> Vec<Name> {
+            let sites = held.iter().filter(|(_, it)| it.contains(Verb::Read, kind));
+            sites.map(|(site, _)| site.clone()).collect()
+        };
+        *sites = SiteScope {
+            hosts: reading(AccessKind::Hosts),
+            vms: reading(AccessKind::Vms),
+            project: (!all_projects).then(|| ctx.project().clone()),
+        };
+    }
+    scope
+}
+
+/// Returns the series that the caller may read without their roles in sites.
 pub(super) fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
     let may_read =
         |kind: AccessKind, project: Option<&Name>| ctx.caller.may(state, Verb::Read, kind, project);
@@ -224,7 +247,7 @@ pub(super) fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) 
         vec![ctx.project().clone()]
     };
     projects.retain(|project| may_read(AccessKind::Vms, Some(project)));
-    QueryScope::Limited { projects, hosts, members }
+    QueryScope::Limited { projects, hosts, members, sites: SiteScope::default() }
 }
 
 pub(super) fn problem(error: QueryError) -> ApiError {

@@ -22,7 +22,7 @@ use crate::api::http::{ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::{metrics, view};
-use crate::telemetry::query::QueryScope;
+use crate::telemetry::query::{QueryScope, SiteScope};
 use crate::threads::run_blocking;
 
 const DAY_MS: u64 = 86_400_000;
@@ -123,7 +123,12 @@ async fn capacity(mut ctx: RequestContext) -> ApiResult {
     let now = ctx.api.telemetry.now();
     let start = UtcTime(Timestamp(now.0.saturating_sub((TREND_DAYS - 1) * DAY_MS)));
     let range = QueryRange { start, end: UtcTime(now), step_ms: Some(DAY_MS) };
-    let scope = QueryScope::Limited { projects: Vec::new(), hosts: false, members: true };
+    let scope = QueryScope::Limited {
+        projects: Vec::new(),
+        hosts: false,
+        members: true,
+        sites: SiteScope::default(),
+    };
     let origin = metrics::origin_of(&ctx, &read.state);
     let history = ctx.api.queries.run_from(origin, &query, &range, &scope).await;
     let history = history.map_err(metrics::problem)?;

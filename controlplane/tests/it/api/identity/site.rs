@@ -1,11 +1,15 @@
 //! Tests of the permissions on sites, and of roles in one site.
 
-use novacron_protocol::ImageId;
 use novacron_protocol::vm::VmState;
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::telemetry::{
+    BatchBuilder, Metric, MetricKind, SeriesKey, Tier, TimeSpan,
+};
+use novacron_protocol::{HostId, ImageId, Timestamp, VmId};
 use serde_json::{Value, json};
 
 use super::requests::{Targets, samples};
-use crate::api::fixture::{TestMember, TestResponse};
+use crate::api::fixture::{TestMember, TestResponse, eventually};
 
 fn send(member: &TestMember, token: &str, line: &str, body: Option<Value>) -> TestResponse {
     let (method, path) = line.split_once(' ').unwrap();
@@ -172,4 +176,52 @@ fn the_admin_of_a_project_cannot_grant_or_see_a_role_in_a_site() {
     site_user(&member, "bob", "viewer");
     send(&member, &ann, "POST /bindings", Some(site_binding("ann", "viewer", "near"))).expect(403);
     send(&member, &ann, "GET /bindings/bob-near", None).expect(404);
+}
+
+/// Returns the host and the VM that [`two_sites`] has put in `site`.
+fn ids_in(member: &TestMember, site: &str) -> (HostId, VmId) {
+    let state = member.state();
+    let vm = state.vms().find(|vm| vm.meta.name.as_str() == site).unwrap();
+    (vm.status.host.unwrap(), vm.meta.id)
+}
+
+/// Moves the host `near`, and its VM with it, to the site `far`.
+fn leave_site(member: &TestMember) {
+    let moved = manifest("near", &json!({ "site": "far" }));
+    member.call("PUT", "/hosts/near", Some(moved)).expect(200);
+}
+
+#[test]
+fn a_role_in_a_site_reads_the_metrics_of_its_hosts_and_vms() {
+    let (member, _) = two_sites();
+    let ann = site_user(&member, "ann", "viewer");
+    let [(near, near_vm), (far, far_vm)] = ["near", "far"].map(|site| ids_in(&member, site));
+    let now = member.clock.timestamp().0;
+    // Each host also has history of the VM that is now in the other site.
+    for (host, values) in [(near, [1, 2, 4]), (far, [8, 16, 32])] {
+        let mut row = BatchBuilder::default();
+        for (vm, value) in [None, Some(near_vm), Some(far_vm)].into_iter().zip(values) {
+            let name = if vm.is_some() { "novacron_vm_cpus" } else { "novacron_host_cpus" };
+            let metric = Metric::new(name, &[("sample", "a")], MetricKind::Gauge, 0).unwrap();
+            row.push(SeriesKey { metric, vm }, value);
+        }
+        let span = TimeSpan { after: Timestamp(now - 20_000), through: Timestamp(now - 10_000) };
+        let batch = row.finish(span).unwrap();
+        member.telemetry.store.append(Peer::Host(host), Tier::Raw, &batch).unwrap();
+    }
+    eventually(|| member.telemetry.readers().pop());
+    let query = |metric: &str| {
+        let line = format!("GET /metrics/query?since_ms=3600000&aggregate=sum&metric={metric}");
+        send(&member, &ann, &line, None)
+    };
+    let sum = |metric: &str| query(metric).expect(200).json["series"][0]["values"][0].clone();
+    assert_eq!(sum("novacron_host_cpus"), 1.0);
+    assert_eq!(sum("novacron_vm_cpus"), 2.0);
+    assert_eq!(sum("novacron_vm_cpus&all_projects=true"), 2.0);
+    assert_eq!(sum("novacron_vm_cpus&project=other"), Value::Null);
+    query("novacron_member_cpus").expect(403);
+
+    leave_site(&member);
+    assert_eq!(sum("novacron_host_cpus"), Value::Null);
+    assert_eq!(sum("novacron_vm_cpus"), Value::Null);
 }
