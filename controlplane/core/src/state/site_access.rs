@@ -39,9 +39,19 @@ impl State {
             ResourceId::Repository(id) => {
                 self.repository(id)?.spec.settings.site.as_ref().map(Name::as_str)
             }
+            ResourceId::Backup(id) => {
+                let backup = self.backup(id).filter(|it| !it.spec.origin.is_volume)?;
+                let vm = self.vm(backup.spec.origin.vm)?;
+                let site = self.site_of_object(ResourceId::Vm(vm.meta.id))?;
+                // A VM that changes its site leaves the backups in the old site's repository behind.
+                let reserved = self.site_of_object(ResourceId::Repository(backup.spec.repository));
+                (vm.meta.project == backup.meta.project && reserved.is_none_or(|it| it == site))
+                    .then_some(site)
+            }
             ResourceId::Operation(id) => match self.operation(id)?.spec.subject {
                 OperationSubject::Vm(vm) => self.site_of_object(ResourceId::Vm(vm)),
                 OperationSubject::Host(host) => self.site_of_object(ResourceId::Host(host)),
+                OperationSubject::Backup(backup) => self.site_of_object(ResourceId::Backup(backup)),
                 _ => None,
             },
             _ => None,

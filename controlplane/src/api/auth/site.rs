@@ -1,11 +1,13 @@
 //! Authorizes a request by a role in a site.
 //!
 //! Such a role opens only the routes in [`SITE_ROUTES`]. A route belongs there if it reveals and
-//! changes nothing but the object in its path, or if it is a list that checks each item.
+//! changes nothing but the object in its path, or if it is a list that checks each item. If its body
+//! can name other objects, its handler must check them when [`Caller::by_site`] is set.
 
 use axum::http::Method;
-use novacron_api::PREFIX;
+use novacron_api::{PREFIX, ProblemCode};
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
 use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::identity::access::Permissions;
@@ -34,6 +36,7 @@ const SITE_ROUTES: &[(&str, Lookup, &[&str])] = &[
     ("pools", lookup::<StoragePoolSpec>, &[]),
     ("repositories", lookup::<RepositorySpec>, &[]),
     ("operations", lookup::<OperationSpec>, &[]),
+    ("backups", lookup::<BackupSpec>, &["restore"]),
     ("hosts", lookup::<HostSpec>, &["cordon", "uncordon", "drain", "confirm-down"]),
     ("vms", lookup::<VmSpec>, VM_ACTIONS),
 ];
@@ -54,6 +57,7 @@ const VM_ACTIONS: &[&str] = &[
     "screenshot",
     "exec",
     "file",
+    "backups",
 ];
 
 /// How a route treats roles in sites.
@@ -63,8 +67,8 @@ pub(crate) enum SiteRule {
     Closed,
     /// The handler returns only the items of the caller's sites.
     List,
-    /// The site is that of the object in the path.
-    Object(Lookup),
+    /// The site is that of the object in the path, which is in the collection of this name.
+    Object(&'static str, Lookup),
 }
 
 impl SiteRule {
@@ -73,7 +77,8 @@ impl SiteRule {
         let mut segments = path.strip_prefix(PREFIX).unwrap_or_default().splitn(4, '/').skip(1);
         let (plural, object, action) = (segments.next(), segments.next(), segments.next());
         let is_get = *method == Method::GET;
-        let Some(&(_, lookup, actions)) = SITE_ROUTES.iter().find(|it| Some(it.0) == plural) else {
+        let Some(&(name, lookup, actions)) = SITE_ROUTES.iter().find(|it| Some(it.0) == plural)
+        else {
             let is_events = is_get && plural == Some("events") && object.is_none();
             return if is_events { Self::List } else { Self::Closed };
         };
@@ -82,7 +87,7 @@ impl SiteRule {
             Some(object)
                 if object.starts_with('{') && action.map_or(is_get, |it| actions.contains(&it)) =>
             {
-                Self::Object(lookup)
+                Self::Object(name, lookup)
             }
             _ => Self::Closed,
         }
@@ -117,16 +122,17 @@ pub(crate) fn authorize_by_site(
         Err(refusal) if held != Permissions::NONE => refusal,
         _ => return Err(denial),
     };
-    let lookup = match rule {
+    let (plural, lookup) = match rule {
         _ if !held.contains(verb, kind) => return Err(refusal),
         SiteRule::Closed => {
-            return Err(refusal.hint("a role in a site does not cover this request"));
+            let hint = "a role in a site does not cover this request; it needs a role in the \
+                        project or the cluster";
+            return Err(refusal.hint(hint));
         }
         SiteRule::List => return Ok(SiteAdmission::List),
-        SiteRule::Object(lookup) => lookup,
+        SiteRule::Object(plural, lookup) => (plural, lookup),
     };
-    let missing =
-        || find::missing(kind.to_string().replace("ies", "y").trim_end_matches('s'), target);
+    let missing = || find::missing(plural.replace("ies", "y").trim_end_matches('s'), target);
     let id = lookup(state, &caller.project, target).ok_or_else(missing)?;
     if caller.may_in_site_of(state, verb, kind, id) {
         return Ok(SiteAdmission::Object(id));
@@ -139,4 +145,10 @@ pub(crate) fn authorize_by_site(
             Err(missing().audit_reason(format!("{} {id} is outside the user's sites", id.kind())))
         }
     }
+}
+
+/// Builds the 403 error for a request on an open route that asks for more than a site's role covers.
+pub(crate) fn beyond_site(caller: &Caller, action: &str) -> ApiError {
+    ApiError::new(ProblemCode::Forbidden, format!("a role in a site cannot {action}"))
+        .hint(format!("this needs a role in project {}", caller.project))
 }

@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use novacron_api::Page;
 use novacron_api::backup::{BackupAccepted, BackupView, CoverageView, CreateBackup};
 use novacron_controlplane_core::command::{BackupCommand, NewBackup};
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
 use novacron_controlplane_core::resources::operation::OperationSubject;
 use novacron_controlplane_core::resources::vm::Vm;
@@ -14,12 +15,13 @@ use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
 
+use crate::api::auth::site::beyond_site;
 use crate::api::context::Api;
 use crate::api::crud::handlers::{ListQuery, respond_with_target};
 use crate::api::crud::{self, ApiKind};
 use crate::api::find;
 use crate::api::http::problem::unexpected_outcome;
-use crate::api::http::{ApiResponse, ApiResult, OptionalJson};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, OptionalJson};
 use crate::api::request::{AppliedChange, RequestContext};
 use crate::api::routes::{Route, RouteGroup, routes};
 use crate::api::v1::view;
@@ -102,12 +104,40 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     request_body(content = Option<CreateBackup>),
     responses((status = 202, description = "The operation has started", body = BackupAccepted)))]
 async fn create(ctx: RequestContext, OptionalJson(body): OptionalJson<CreateBackup>) -> ApiResult {
+    if let Some(vm) = ctx.caller.site_target() {
+        check_site_backup(&ctx, &ctx.read_latest().await?.state, vm, &body)?;
+    }
     let CreateBackup { repository, full, protected } = body;
     let (id, operation) = (ObjectId::from_uuid(ctx.new_id()), ctx.new_operation());
     let command = |vm| {
         BackupCommand::Start(NewBackup { id, operation, vm, repository, full, protected }).into()
     };
     accepted(&ctx, &ctx.change_target::<VmSpec>(command).await?)
+}
+
+/// Limits a role in a site to the default repository and those of the site of `vm`.
+fn check_site_backup(
+    ctx: &RequestContext,
+    state: &State,
+    vm: ResourceId,
+    request: &CreateBackup,
+) -> Result<(), ApiError> {
+    // The user could not free the space again.
+    if request.protected {
+        return Err(beyond_site(&ctx.caller, "protect a backup"));
+    }
+    let Some(name) = &request.repository else { return Ok(()) };
+    let id_of =
+        |name: Option<&Name>| state.repository_for(ctx.project(), name).ok().map(|it| it.meta.id);
+    let is_usable = id_of(Some(name)).is_some_and(|id| {
+        let site = state.site_of_object(ResourceId::Repository(id));
+        id_of(None) == Some(id) || (site.is_some() && site == state.site_of_object(vm))
+    });
+    if is_usable {
+        return Ok(());
+    }
+    Err(find::missing("repository", name)
+        .hint("a role in a site can use the default repository and those of the site"))
 }
 
 /// Back up a detached volume.

@@ -9,7 +9,7 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{BootTestRequest, NewVm, StartPolicy, VmCommand};
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_protocol::backup::catalog::USER_DATA_ATTACHMENT;
+use novacron_protocol::backup::catalog::{ROOT_DISK, USER_DATA_ATTACHMENT};
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::network::security::SecurityGroupSpec;
@@ -17,6 +17,7 @@ use novacron_protocol::vm::{Nic, VmSpec};
 use novacron_protocol::{Name, VmId};
 use novacron_repository::access::{self, OpenError};
 
+use crate::api::auth::site::beyond_site;
 use crate::api::find;
 use crate::api::http::extract::check_bounds;
 use crate::api::http::{ApiError, ApiResult, Json, OptionalJson};
@@ -44,7 +45,12 @@ pub(super) fn all() -> [Route; 2] {
     responses((status = 202, description = "The operation has started", body = VmAccepted)))]
 async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> ApiResult {
     let state = ctx.read_latest().await?.state;
-    ctx.caller.require(&state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
+    if !ctx.caller.may_at_target(&state, Verb::Write, AccessKind::Vms) {
+        ctx.caller.require(&state, Verb::Write, AccessKind::Vms, Some(ctx.project()))?;
+    }
+    if ctx.caller.by_site.is_some() {
+        check_site_restore(&ctx, &state, &request.to)?;
+    }
     if let Some(outcome) = ctx.previous_outcome(&state)? {
         return accepted(&AppliedChange { outcome, state });
     }
@@ -99,6 +105,29 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
             accepted_with(&change, warnings)
         }
     }
+}
+
+/// Limits a role in a site to replacing the disks that the backup's VM has now.
+fn check_site_restore(
+    ctx: &RequestContext,
+    state: &State,
+    to: &RestoreDestination,
+) -> Result<(), ApiError> {
+    let RestoreDestination::InPlace { disks } = to else {
+        return Err(beyond_site(&ctx.caller, "restore a backup as a new VM"));
+    };
+    let backup = ctx.find::<BackupSpec>(state)?;
+    let attached = state.vm(backup.spec.origin.vm).map_or(&[][..], |vm| vm.spec.disks.as_slice());
+    // A detached disk has become a volume of the project, and a restore would bring its data back.
+    let mut saved = backup.status.metadata.iter().flat_map(|it| &it.disks).map(|it| &it.name);
+    let detached = saved.find(|&name| {
+        name.as_str() != ROOT_DISK
+            && (disks.is_empty() || disks.contains(name))
+            && attached.iter().all(|it| it.name != *name)
+    });
+    let Some(name) = detached else { return Ok(()) };
+    Err(beyond_site(&ctx.caller, &format!("restore disk {name}, which the VM no longer has"))
+        .hint("name the other disks in the request"))
 }
 
 /// Warns of each address that `vm` had at the time of `backup`, but could not get back.

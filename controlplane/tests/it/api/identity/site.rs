@@ -1,11 +1,17 @@
 //! Tests of the permissions on sites, and of roles in one site.
 
+use novacron_controlplane_core::command::BackupCommand;
+use novacron_protocol::backup::catalog::{
+    BackupConsistency, BackupDisk, BackupMetadata, BackupOutcome, BackupReport, BackupStatistics,
+    DesiredBackup,
+};
+use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::{
     BatchBuilder, Metric, MetricKind, SeriesKey, Tier, TimeSpan,
 };
-use novacron_protocol::{HostId, ImageId, Timestamp, VmId};
+use novacron_protocol::{ByteCount, HostId, ImageId, Timestamp, VmId};
 use serde_json::{Value, json};
 
 use super::requests::{Targets, samples};
@@ -84,6 +90,9 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
         open.push(format!("{} {}", sample.method, sample.route));
     }
     insta::assert_snapshot!(open.join("\n"), @r"
+    GET /backups
+    GET /backups/{backup}
+    POST /backups/{backup}/restore
     GET /events
     GET /hosts
     GET /hosts/{host}
@@ -103,6 +112,7 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     GET /sites/{site}
     GET /vms
     GET /vms/{vm}
+    POST /vms/{vm}/backups
     GET /vms/{vm}/console
     GET /vms/{vm}/exec
     POST /vms/{vm}/exec
@@ -224,4 +234,85 @@ fn a_role_in_a_site_reads_the_metrics_of_its_hosts_and_vms() {
     leave_site(&member);
     assert_eq!(sum("novacron_host_cpus"), Value::Null);
     assert_eq!(sum("novacron_vm_cpus"), Value::Null);
+}
+
+/// Completes the backup that `accepted` has started, with the data disks `disks`. Returns its path.
+fn complete_backup(member: &TestMember, accepted: &Value, disks: &[&str]) -> String {
+    let (state, id) = (member.state(), accepted["backup"]["id"].as_str().unwrap());
+    let backup = state.backup(id.parse().unwrap()).unwrap();
+    let (spec, host) = (&backup.spec, backup.status.job.unwrap().host);
+    let disk = |name: &&str| BackupDisk::new(name.parse().ok(), ByteCount::gib(1));
+    let metadata = Box::new(BackupMetadata {
+        origin: spec.origin.clone(),
+        taken_at: spec.origin.started_at,
+        sequence: None,
+        point: spec.manifest,
+        spec: state.vm(spec.origin.vm).unwrap().spec.clone(),
+        pin: None,
+        addresses: [].into(),
+        boot: None,
+        disks: disks.iter().map(disk).collect(),
+        disk_ids: DiskIds::default(),
+        consistency: BackupConsistency::Crash,
+    });
+    let (manifest, repository, origin) = (spec.manifest, spec.repository, spec.origin.clone());
+    let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+    let outcome = BackupOutcome::Complete { metadata, statistics: BackupStatistics::default() };
+    let report = Box::new(BackupReport { request, outcome });
+    member.propose(BackupCommand::Record { host, report }.into());
+    format!("/backups/{id}")
+}
+
+#[test]
+fn the_operator_of_a_site_backs_up_its_vms_and_restores_them_in_place() {
+    let (member, _) = two_sites();
+    let (ann, bob) = (site_user(&member, "ann", "operator"), site_user(&member, "bob", "viewer"));
+    let call = |line: &str, body| send(&member, &ann, line, body);
+    for (name, site) in
+        [("main", None), ("other", None), ("near", Some("near")), ("far", Some("far"))]
+    {
+        let location = json!({ "kind": "s3", "url": format!("http://s3.example/{name}") });
+        let secrets = json!({ "access_key_id": "id", "secret_access_key": "key" });
+        let spec = json!({
+            "location": location, "secrets": secrets, "default": name == "main", "site": site,
+        });
+        member.post("/repositories", manifest(name, &spec)).expect(201);
+    }
+    let start = |body: Value| call("POST /vms/near/backups", Some(body));
+    start(json!({ "repository": "other" })).expect(404);
+    start(json!({ "repository": "far" })).expect(404);
+    start(json!({ "protected": true })).expect(403);
+    call("POST /vms/far/backups", None).expect(404);
+    send(&member, &bob, "POST /vms/near/backups", None).expect(403);
+
+    let accepted = start(json!({})).expect(202).json;
+    let operation = accepted["operation"]["id"].as_str().unwrap();
+    call(&format!("GET /operations/{operation}"), None).expect(200);
+    let shared = complete_backup(&member, &accepted, &[]);
+    let accepted = start(json!({ "repository": "near" })).expect(202).json;
+    let local = complete_backup(&member, &accepted, &["detached"]);
+    let far = complete_backup(&member, &member.post("/vms/far/backups", json!({})).json, &[]);
+    let listed = || call("GET /backups", None).expect(200).json["items"].as_array().unwrap().len();
+    assert_eq!(listed(), 2);
+
+    call("POST /vms/near/stop", None).expect(202);
+    let (host, vm) = ids_in(&member, "near");
+    member.run_vm(vm, host, VmState::Stopped);
+    let restore =
+        |path: &str, to: &Value| call(&format!("POST {path}/restore"), Some(json!({ "to": to })));
+    let in_place = json!({ "type": "in-place" });
+    restore(&far, &in_place).expect(404);
+    restore(&local, &in_place).expect(403);
+    restore(&shared, &json!({ "type": "new-vm", "name": "copy" })).expect(403);
+    call(&format!("DELETE {shared}"), None).expect(403);
+    restore(&shared, &in_place).expect(202);
+
+    leave_site(&member);
+    assert_eq!(listed(), 0);
+    start(json!({})).expect(404);
+    restore(&shared, &in_place).expect(404);
+    // The VM's new site gets its backups, except for those in the repository of the old site.
+    member.post("/bindings", site_binding("bob", "viewer", "far")).expect(201);
+    send(&member, &bob, &format!("GET {shared}"), None).expect(200);
+    send(&member, &bob, &format!("GET {local}"), None).expect(404);
 }

@@ -59,7 +59,7 @@ impl Permissions {
         use AccessKind as K;
         static GRANTABLE: LazyLock<Permissions> = LazyLock::new(|| {
             Permissions::matching(|verb, kind| match kind {
-                K::Vms => matches!(verb, Verb::Read | Verb::Write | Verb::Connect),
+                K::Vms | K::Backups => matches!(verb, Verb::Read | Verb::Write | Verb::Connect),
                 K::Hosts => matches!(verb, Verb::Read | Verb::Write),
                 K::Sites | K::Networks | K::Pools | K::Repositories => verb == Verb::Read,
                 K::Operations | K::Events => verb == Verb::Read,
