@@ -58,6 +58,7 @@ const VM_ACTIONS: &[&str] = &[
     "exec",
     "file",
     "backups",
+    "spec",
 ];
 
 /// How a route treats roles in sites.
@@ -82,10 +83,12 @@ impl SiteRule {
             let is_events = is_get && plural == Some("events") && object.is_none();
             return if is_events { Self::List } else { Self::Closed };
         };
+        let is_open = is_get || (name == "vms" && *method == Method::PUT);
         match object {
             None if is_get => Self::List,
             Some(object)
-                if object.starts_with('{') && action.map_or(is_get, |it| actions.contains(&it)) =>
+                if object.starts_with('{')
+                    && action.map_or(is_open, |it| actions.contains(&it)) =>
             {
                 Self::Object(name, lookup)
             }

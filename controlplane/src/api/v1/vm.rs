@@ -10,6 +10,7 @@ pub(super) mod migration;
 mod platform;
 mod search;
 mod side_effects;
+mod site_edit;
 mod snapshot;
 pub(super) mod user_data;
 
@@ -292,6 +293,9 @@ async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, mut spec: VmS
     check_unchanged("/name", &vm.meta.name, name.as_ref().unwrap_or(&vm.meta.name))?;
     let stored = &vm.spec.cloud_init;
     user_data::resolve(&ctx, Some(stored), &mut spec.cloud_init, prefix).await?;
+    if ctx.caller.by_site.is_some() {
+        ctx.expected = Some(site_edit::check(&ctx, vm, &spec)?);
+    }
     check_spec(&spec, prefix)?;
     let found = cloud_init::warnings(&spec.cloud_init);
     user_data::seal(&ctx, Some(stored), &mut spec.cloud_init).await?;

@@ -112,6 +112,7 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     GET /sites/{site}
     GET /vms
     GET /vms/{vm}
+    PUT /vms/{vm}
     POST /vms/{vm}/backups
     GET /vms/{vm}/console
     GET /vms/{vm}/exec
@@ -127,6 +128,7 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     POST /vms/{vm}/resume
     GET /vms/{vm}/screenshot
     GET /vms/{vm}/serial
+    PUT /vms/{vm}/spec
     POST /vms/{vm}/start
     POST /vms/{vm}/stop
     GET /vms/{vm}/vnc
@@ -315,4 +317,39 @@ fn the_operator_of_a_site_backs_up_its_vms_and_restores_them_in_place() {
     member.post("/bindings", site_binding("bob", "viewer", "far")).expect(201);
     send(&member, &bob, &format!("GET {shared}"), None).expect(200);
     send(&member, &bob, &format!("GET {local}"), None).expect(404);
+}
+
+#[test]
+fn the_operator_of_a_site_edits_a_vm_but_attaches_and_places_nothing() {
+    let (member, image) = two_sites();
+    let (ann, bob) = (site_user(&member, "ann", "operator"), site_user(&member, "bob", "viewer"));
+    let edit = |token: &str, vm: &str, field: &str, value: Value| {
+        let mut spec = member.get(&format!("/vms/{vm}")).expect(200).json["spec"].take();
+        spec[field] = value;
+        send(&member, token, &format!("PUT /vms/{vm}/spec"), Some(spec))
+    };
+    for (field, value) in [
+        ("networks", json!([{ "network": "near" }])),
+        ("disks", json!([{ "name": "data", "size": 1 << 30, "pool": "far" }])),
+        ("cdroms", json!([{ "image": image }])),
+        ("cloud_init", json!({ "user_data": "#cloud-config" })),
+        ("labels", json!({ "tier": "trusted" })),
+        ("host_labels", json!({ "site": "far" })),
+        ("placement", json!({ "across_sites": true })),
+    ] {
+        let detail = edit(&ann, "near", field, value).expect(403).problem().detail;
+        assert!(detail.contains(&format!("cannot change `{field}`")), "{detail}");
+    }
+    edit(&ann, "near", "cloud_init", json!({ "user_data_secret": "any" })).expect(403);
+    let mut labelled = manifest("near", &member.get("/vms/near").json["spec"]);
+    labelled["labels"] = json!({ "tier": "trusted" });
+    send(&member, &ann, "PUT /vms/near", Some(labelled)).expect(403);
+    send(&member, &ann, "POST /vms", Some(member.vm_body("new", image))).expect(403);
+    edit(&bob, "near", "cpus", json!(2)).expect(403);
+    edit(&ann, "far", "cpus", json!(2)).expect(404);
+
+    edit(&ann, "near", "cpus", json!(2)).expect(202);
+    assert_eq!(member.get("/vms/near").json["spec"]["cpus"], 2);
+    leave_site(&member);
+    edit(&ann, "near", "cpus", json!(1)).expect(404);
 }
