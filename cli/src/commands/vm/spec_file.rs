@@ -68,7 +68,10 @@ pub(crate) fn complete_spec(
 ) -> CliResult {
     fill_sizes(spec);
     fill_cache_modes(spec, current);
-    for field in image_fields(spec) {
+    // A user may edit a VM without the permission to read the images that it already has.
+    let mut stored = current.as_object().cloned().unwrap_or_default();
+    let kept: Vec<Value> = image_fields(&mut stored).into_iter().map(Value::take).collect();
+    for field in image_fields(spec).into_iter().filter(|field| !kept.contains(field)) {
         if let Value::String(text) = field {
             *text = resolve::find::<ImageView>(client, text)?.view.meta.id.to_string();
         }
