@@ -80,8 +80,9 @@ impl SiteRule {
         let is_get = *method == Method::GET;
         let Some(&(name, lookup, actions)) = SITE_ROUTES.iter().find(|it| Some(it.0) == plural)
         else {
-            let is_events = is_get && plural == Some("events") && object.is_none();
-            return if is_events { Self::List } else { Self::Closed };
+            let is_list =
+                is_get && matches!(plural, Some("events" | "vm-search")) && object.is_none();
+            return if is_list { Self::List } else { Self::Closed };
         };
         let is_open = is_get || (name == "vms" && *method == Method::PUT);
         match object {

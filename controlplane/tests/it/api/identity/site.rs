@@ -110,6 +110,7 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     GET /repositories/{repository}
     GET /sites
     GET /sites/{site}
+    GET /vm-search
     GET /vms
     GET /vms/{vm}
     PUT /vms/{vm}
@@ -149,6 +150,10 @@ fn the_operator_of_a_site_operates_it_and_cannot_cross_into_another() {
         call(&format!("GET /{plural}/near"), None).expect(200);
         let far = member.get(&format!("/{plural}/far")).expect(200).json["id"].take();
         call(&format!("GET /{plural}/{}", far.as_str().unwrap()), None).expect(404);
+    }
+    for query in ["", "?all_projects=true"] {
+        let found = call(&format!("GET /vm-search{query}"), None).expect(200).json;
+        assert_eq!((&found["total"], &found["items"][0]["name"]), (&json!(1), &json!("near")));
     }
     call("POST /vms/near/migrate", Some(json!({ "to": "far" }))).expect(404);
     call("POST /vms/near/start?cluster=west", None).expect(403);
