@@ -105,6 +105,9 @@ pub(crate) struct CanIArgs {
     /// Kind of object or host power, such as vms or host-bridges
     #[arg(value_parser = |text: &str| choose(AccessKind::ALL, text))]
     kind: Option<AccessKind>,
+    /// Also count your roles in this site
+    #[arg(long, requires = "verb")]
+    site: Option<Name>,
 }
 
 /// A rule in a response. It has strings, because a newer member may know more verbs and kinds.
@@ -197,8 +200,9 @@ pub(crate) fn run_binding(invocation: &Invocation, command: BindingCommand) -> C
 pub(crate) fn can_i(invocation: &Invocation, args: &CanIArgs) -> CliResult {
     let (client, output) = (invocation.client()?, &invocation.output);
     if let Some((verb, kind)) = args.verb.zip(args.kind) {
+        let site = args.site.as_ref().map(|site| format!("&site={site}")).unwrap_or_default();
         let answer =
-            client.get::<AccessDecision>(&format!("/auth/can-i?verb={verb}&kind={kind}"))?;
+            client.get::<AccessDecision>(&format!("/auth/can-i?verb={verb}&kind={kind}{site}"))?;
         let allowed = answer.view.allowed;
         output.print(&answer.value, if allowed { "yes\n" } else { "no\n" }.to_owned())?;
         return if allowed { Ok(()) } else { Err(CliError::silent()) };

@@ -21,15 +21,21 @@ pub(crate) fn group() -> RouteGroup {
         ("verb" = Verb, Query, description = "The action"),
         ("kind" = AccessKind, Query, description = "The kind of object, or a host power"),
         ("project" = Option<novacron_protocol::Name>, Query, description = "The project to check"),
+        ("site" = Option<novacron_protocol::Name>, Query,
+            description = "Also count the caller's roles in this site"),
     ),
     responses((status = 200, description = "The decision", body = AccessDecision)))]
 async fn can_i(mut ctx: RequestContext) -> ApiResult {
     let required = |name| bad_param(name, "is required");
     let verb = ctx.params.choice("verb", Verb::ALL)?.ok_or_else(|| required("verb"))?;
     let kind = ctx.params.choice("kind", AccessKind::ALL)?.ok_or_else(|| required("kind"))?;
+    let site = ctx.params.one::<novacron_protocol::Name>("site")?;
     let read = ctx.read().await?;
-    let allowed = ctx.caller.may(&read.state, verb, kind, Some(ctx.project()))
+    let held =
+        site.and_then(|site| read.state.permissions_by_site(&ctx.caller.principal).remove(&site));
+    let in_project = ctx.caller.may(&read.state, verb, kind, Some(ctx.project()))
         && (!kind.in_project() || read.state.project(ctx.project().as_str()).is_some());
+    let allowed = in_project || held.is_some_and(|held| held.contains(verb, kind));
     Ok(ApiResponse::ok(&AccessDecision { allowed }).read_from(&read))
 }
 

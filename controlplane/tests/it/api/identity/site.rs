@@ -358,3 +358,19 @@ fn the_operator_of_a_site_edits_a_vm_but_attaches_and_places_nothing() {
     leave_site(&member);
     edit(&ann, "near", "cpus", json!(1)).expect(404);
 }
+
+#[test]
+fn can_i_counts_the_roles_in_the_site_that_it_names() {
+    let (member, _) = two_sites();
+    let ann = site_user(&member, "ann", "operator");
+    for (query, allowed) in [
+        ("verb=write&kind=vms&site=near", true),
+        ("verb=write&kind=backups&site=near", true),
+        ("verb=delete&kind=vms&site=near", false),
+        ("verb=write&kind=vms&site=far", false),
+        ("verb=write&kind=vms", false),
+    ] {
+        let answer = send(&member, &ann, &format!("GET /auth/can-i?{query}"), None).expect(200);
+        assert_eq!(answer.json["allowed"], allowed, "{query}");
+    }
+}
