@@ -9,8 +9,19 @@ import type { Schema } from "./types";
 type Verb = Schema<"Verb">;
 type AccessKind = Schema<"AccessKind">;
 
-/** A permission that an action needs. The project defaults to the current one. */
-export type Permission = readonly [verb: Verb, kind: AccessKind, project?: string];
+/**
+ * A permission that an action needs. The project defaults to the current one. Only an action that a
+ * role in a site covers names its object's site.
+ */
+export type Permission = readonly [
+  verb: Verb,
+  kind: AccessKind,
+  project?: string,
+  site?: string | null,
+];
+
+/** Stands for each of the user's sites, where the API itself filters or checks the objects. */
+export const ANY_SITE = "*";
 
 /** The state of the project switcher. */
 export interface ProjectSelection {
@@ -54,12 +65,19 @@ export function usePermissions(project?: string) {
     { enabled: session !== null },
   );
   const rules = [...(session?.clusterRules ?? []), ...(data?.project ?? [])];
-  const can = (verb: Verb, kind: AccessKind) =>
-    rules.some((rule) => rule.verbs.includes(verb) && rule.kinds.includes(kind));
+  const rulesIn = (site?: string | null) =>
+    (data?.sites ?? [])
+      .filter((it) => site === ANY_SITE || it.site === site)
+      .flatMap((it) => it.rules);
+  const can = (verb: Verb, kind: AccessKind, site?: string | null) =>
+    [...rules, ...rulesIn(site)].some(
+      (rule) => rule.verbs.includes(verb) && rule.kinds.includes(kind),
+    );
   /** Explains why an action is forbidden; undefined if it is allowed. */
-  const denial = (verb: Verb, kind: AccessKind) => {
-    if (can(verb, kind)) return undefined;
+  const denial = (verb: Verb, kind: AccessKind, site?: string | null) => {
+    if (can(verb, kind, site)) return undefined;
     if (isPending) return "Checking your permissions";
+    if (!site && can(verb, kind, ANY_SITE)) return "A role in a site does not cover this action";
     return `You need the permission "${verb} ${kind}"${project ? ` in project ${project}` : ""}`;
   };
   return { can, denial, isPending };
@@ -68,7 +86,7 @@ export function usePermissions(project?: string) {
 /** Explains why the user lacks `needs`; undefined if nothing is missing. */
 export function useDenial(needs?: Permission): string | undefined {
   const { denial } = usePermissions(needs?.[2]);
-  return needs && denial(needs[0], needs[1]);
+  return needs && denial(needs[0], needs[1], needs[3]);
 }
 
 /** Ends the login. Throws `ApiError` if the member could not end it. */

@@ -21,7 +21,7 @@ interface ViewProps {
 /** Shows the VNC display if the VM has one, unless `wanted` is "serial". */
 export function ConsoleView({ wanted, ...props }: ViewProps & { wanted?: string }) {
   const { denial, isPending } = usePermissions(props.vm.project);
-  const denied = denial("connect", "vms");
+  const denied = denial("connect", "vms", props.vm.site);
   if (denied && isPending) return <Spinner />;
   if (denied)
     return (

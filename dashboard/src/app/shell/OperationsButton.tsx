@@ -3,6 +3,7 @@
 import { ListChecks } from "lucide-react";
 import { useEffect } from "react";
 import {
+  ANY_SITE,
   isTransient,
   operationFailure,
   type Schema,
@@ -33,7 +34,7 @@ function FailureReporter({ operation: { id, project } }: { operation: Schema<"Op
 /** The top bar's button for the operations drawer. */
 export function OperationsButton({ onClick }: { onClick: () => void }) {
   const { scope } = useProject();
-  const enabled = usePermissions().can("read", "operations");
+  const enabled = usePermissions().can("read", "operations", ANY_SITE);
   const { data } = useApi(
     "/api/v1/operations",
     { query: { ...scope, status: "running", limit: COUNT_MAX } },

@@ -30,7 +30,7 @@ import {
   Trash2,
   Users,
 } from "lucide-react";
-import { type Schema, usePermissions } from "~/api";
+import { ANY_SITE, type Schema, usePermissions } from "~/api";
 import { paths } from "~/lib/paths";
 
 interface Destination {
@@ -39,6 +39,8 @@ interface Destination {
   icon: LucideIcon;
   /** The kind that the user must be allowed to read. */
   reads?: Schema<"AccessKind">;
+  /** Whether a role in a site is enough to read it. */
+  bySite?: boolean;
   /** The key that opens the page after `g`. */
   key?: string;
 }
@@ -46,13 +48,20 @@ interface Destination {
 const GROUPS: Record<string, Destination[]> = {
   "": [{ label: "Overview", to: paths.overview(), icon: LayoutDashboard, key: "o" }],
   Workloads: [
-    { label: "VMs", to: paths.vms(), icon: Monitor, reads: "vms", key: "v" },
+    { label: "VMs", to: paths.vms(), icon: Monitor, reads: "vms", bySite: true, key: "v" },
     { label: "Instance groups", to: paths.groups(), icon: Boxes, reads: "vms" },
     { label: "Images", to: paths.images(), icon: Disc3, reads: "images", key: "i" },
     { label: "Volumes", to: paths.volumes(), icon: HardDrive, reads: "volumes" },
     { label: "Trash", to: paths.trash(), icon: Trash2, reads: "trash" },
-    { label: "Storage pools", to: paths.pools(), icon: Database, reads: "pools" },
-    { label: "Backups", to: paths.backups(), icon: Archive, reads: "backups", key: "b" },
+    { label: "Storage pools", to: paths.pools(), icon: Database, reads: "pools", bySite: true },
+    {
+      label: "Backups",
+      to: paths.backups(),
+      icon: Archive,
+      reads: "backups",
+      bySite: true,
+      key: "b",
+    },
     { label: "Schedules", to: paths.schedules(), icon: CalendarClock, reads: "schedules" },
     {
       label: "Security groups",
@@ -63,9 +72,9 @@ const GROUPS: Record<string, Destination[]> = {
     { label: "Secrets", to: paths.secrets(), icon: LockKeyhole, reads: "secrets" },
   ],
   Infrastructure: [
-    { label: "Sites", to: paths.sites(), icon: MapPin, reads: "sites", key: "s" },
-    { label: "Hosts", to: paths.hosts(), icon: Server, reads: "hosts", key: "h" },
-    { label: "Networks", to: paths.networks(), icon: Cable, reads: "networks" },
+    { label: "Sites", to: paths.sites(), icon: MapPin, reads: "sites", bySite: true, key: "s" },
+    { label: "Hosts", to: paths.hosts(), icon: Server, reads: "hosts", bySite: true, key: "h" },
+    { label: "Networks", to: paths.networks(), icon: Cable, reads: "networks", bySite: true },
     { label: "Scheduling", to: paths.scheduling(), icon: Scale, reads: "vms" },
     { label: "Cluster", to: paths.cluster(), icon: Network, reads: "cluster", key: "c" },
     { label: "Federation", to: paths.federation(), icon: Globe },
@@ -73,8 +82,21 @@ const GROUPS: Record<string, Destination[]> = {
   Monitoring: [
     { label: "Alerts", to: paths.alerts(), icon: Bell, key: "a" },
     { label: "Metrics", to: paths.metrics(), icon: ChartLine },
-    { label: "Operations", to: paths.operations(), icon: ListChecks, reads: "operations" },
-    { label: "Events", to: paths.events(), icon: Activity, reads: "events", key: "e" },
+    {
+      label: "Operations",
+      to: paths.operations(),
+      icon: ListChecks,
+      reads: "operations",
+      bySite: true,
+    },
+    {
+      label: "Events",
+      to: paths.events(),
+      icon: Activity,
+      reads: "events",
+      bySite: true,
+      key: "e",
+    },
     { label: "Audit log", to: paths.audit(), icon: ScrollText, reads: "audit" },
   ],
   Access: [
@@ -92,7 +114,9 @@ export function useNavigation() {
   const groups = Object.entries(GROUPS)
     .map(([title, pages]) => ({
       title,
-      pages: pages.filter((it) => !it.reads || can("read", it.reads)),
+      pages: pages.filter(
+        (it) => !it.reads || can("read", it.reads, it.bySite ? ANY_SITE : undefined),
+      ),
     }))
     .filter((group) => group.pages.length > 0);
   return { groups, pages: groups.flatMap((group) => group.pages) };

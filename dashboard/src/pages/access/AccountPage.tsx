@@ -95,6 +95,11 @@ function Permissions() {
           <Card title={`In project ${project}`}>
             <PermissionList rules={rules.project} />
           </Card>
+          {rules.sites?.map((it) => (
+            <Card key={it.site} title={`In site ${it.site}`}>
+              <PermissionList rules={it.rules} />
+            </Card>
+          ))}
         </div>
       )}
     </Loaded>

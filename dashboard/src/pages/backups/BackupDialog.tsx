@@ -1,7 +1,7 @@
 // Starts a backup of a VM or a volume.
 
 import { useState } from "react";
-import { api, type Schema, unwrap, useList, usePermissions } from "~/api";
+import { ANY_SITE, api, type Schema, unwrap, useList, usePermissions } from "~/api";
 import { CheckboxField, FormDialog, SelectField, TextField } from "~/ui";
 
 type Target = Pick<Schema<"VmView">, "id" | "name" | "project">;
@@ -10,7 +10,7 @@ type Props = ({ vm: Target } | { volume: Target }) & { onClose: () => void };
 /** Users who may not list repositories type the name of one. */
 export function BackupDialog({ onClose, ...of }: Props) {
   const { id, name, project } = "vm" in of ? of.vm : of.volume;
-  const enabled = usePermissions().can("read", "repositories");
+  const enabled = usePermissions().can("read", "repositories", "vm" in of ? ANY_SITE : null);
   const repositories = useList("/api/v1/repositories", {}, { enabled, all: true });
   const [repository, setRepository] = useState("");
   const [full, setFull] = useState(false);

@@ -23,7 +23,7 @@ export function VmBackupsTab({ vm }: { vm: Schema<"VmView"> }) {
         <Button
           variant="primary"
           icon={Archive}
-          needs={["write", "backups", vm.project]}
+          needs={["write", "backups", vm.project, vm.site]}
           onClick={() => setStarting(true)}
         >
           Back up now

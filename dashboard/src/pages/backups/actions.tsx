@@ -1,6 +1,6 @@
 // The menu of a backup.
 
-import { api, errorText, unwrap, waitForOperation } from "~/api";
+import { ANY_SITE, api, errorText, unwrap, waitForOperation } from "~/api";
 import { offerUndo } from "~/pages/trash/restore";
 import { type MenuItem, type MenuItems, toast } from "~/ui";
 import { useDialog } from "../access/shared";
@@ -44,15 +44,15 @@ export function useBackupActions(onRemoved?: () => void) {
     }
     const hasData = ["complete", "damaged"].includes(state);
     const isVm = hasData && !backup.is_volume;
-    const restore = (label: string, Dialog: typeof BootTestDialog): MenuItem => ({
+    const restore = (label: string, Dialog: typeof BootTestDialog, site?: string): MenuItem => ({
       label,
-      needs: ["connect", "backups", project],
+      needs: ["connect", "backups", project, site],
       onSelect: () => open(<Dialog backup={backup} onClose={close} />),
     });
     return [
       isVm && restore("Restore as a new VM", RestoreAsNewDialog),
       hasData && !isVm && restore("Restore as a new volume", RestoreVolumeDialog),
-      isVm && backup.vm_exists && restore("Restore in place", RestoreInPlaceDialog),
+      isVm && backup.vm_exists && restore("Restore in place", RestoreInPlaceDialog, ANY_SITE),
       isVm && restore("Test boot", BootTestDialog),
       hasData && {
         label: backup.protected ? "Unprotect" : "Protect",

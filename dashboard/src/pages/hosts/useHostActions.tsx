@@ -3,6 +3,7 @@
 import { type ComponentType, type ReactNode, useState } from "react";
 import { api, type Schema, unwrap, useAction } from "~/api";
 import { MoveHostDialog } from "~/pages/sites/MoveHostDialog";
+import { siteOfHost } from "~/pages/sites/sites";
 import type { MenuItem } from "~/ui";
 import { CredentialsDialog } from "./cloud";
 import {
@@ -30,15 +31,16 @@ export function useHostActions() {
     const open = (Content: ComponentType<HostDialogProps>) => () =>
       setDialog(<Content host={host} onClose={() => setDialog(null)} />);
     const needs = ["write", "hosts"] as const;
+    const operate = ["write", "hosts", undefined, siteOfHost(host)] as const;
     const connected = host.connectivity === "connected";
     const { drain } = host;
     const lacksBmc = !host.bmc && "The host has no BMC";
     return [
       host.spec.cordon == null
-        ? { label: "Cordon", needs, onSelect: open(CordonDialog) }
+        ? { label: "Cordon", needs: operate, onSelect: open(CordonDialog) }
         : {
             label: "Uncordon",
-            needs,
+            needs: operate,
             onSelect: () => uncordon.mutate(host.id),
             disabledReason: drain && "Cancel the drain first",
           },
@@ -46,7 +48,7 @@ export function useHostActions() {
         ? { label: "Cancel drain", needs, onSelect: () => cancel.mutate(drain) }
         : {
             label: "Drain",
-            needs,
+            needs: operate,
             onSelect: open(DrainDialog),
             disabledReason: host.cloud && "VMs cannot migrate from a cloud host",
           },
@@ -83,7 +85,7 @@ export function useHostActions() {
       },
       {
         label: "Confirm down",
-        needs,
+        needs: operate,
         danger: true,
         onSelect: open(ConfirmDownDialog),
         disabledReason: host.cloud

@@ -10,6 +10,6 @@ import { DEFAULT_SITE } from "./sites";
 export function SiteLink({ name }: { name?: string | null }) {
   const { can } = usePermissions();
   if (!name) return MISSING;
-  if (name === DEFAULT_SITE || !can("read", "sites")) return name;
+  if (name === DEFAULT_SITE || !can("read", "sites", name)) return name;
   return <Link to={paths.site(name)}>{name}</Link>;
 }

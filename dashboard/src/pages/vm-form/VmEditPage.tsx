@@ -68,7 +68,7 @@ function Changes({
 function EditForm({ vm }: { vm: Schema<"VmView"> }) {
   const navigate = useNavigate();
   const { project } = vm;
-  const denial = useDenial(["write", "vms", project]);
+  const denial = useDenial(["write", "vms", project, vm.site]);
   const stored: Spec = { ...vm.spec, labels: vm.labels };
   const [edits, setEdits] = useState<Edits<Spec>>([]);
   const { draft, conflicts } = applyEdits(stored, edits);

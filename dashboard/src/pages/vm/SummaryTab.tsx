@@ -100,10 +100,10 @@ const ON_HOST_FAILURE = {
 
 /** The first tab of the VM page. */
 export function SummaryTab({ vm }: { vm: Vm }) {
-  const { can } = usePermissions(vm.project);
+  const seesHost = usePermissions(vm.project).can("read", "hosts", vm.site);
   const { spec, host, replica, addresses = [] } = vm;
   const hostLink =
-    host && can("read", "hosts") ? <Link to={paths.host(host.name)}>{host.name}</Link> : host?.name;
+    host && seesHost ? <Link to={paths.host(host.name)}>{host.name}</Link> : host?.name;
   return (
     <div className="split">
       <Section title="Usage" actions={<TimeRangePicker />}>

@@ -2,7 +2,7 @@
 
 import { X } from "lucide-react";
 import { type ReactNode, useState } from "react";
-import type { Permission, Schema } from "~/api";
+import { ANY_SITE, type Permission, type Schema } from "~/api";
 import { formatNumber } from "~/lib/format";
 import { Button, Menu } from "~/ui";
 import { BulkDialog } from "./BulkDialog";
@@ -25,11 +25,16 @@ export function BulkActions({
   // The dialog keeps the VMs that it opened with, so live updates cannot change what is confirmed.
   const [open, setOpen] = useState<{ action: BulkAction; vms: Vm[] }>();
   const projects = [...new Set(vms.map((vm) => vm.project))];
+  const sites = [...new Set(vms.map((vm) => vm.site))];
+  const site = sites.length === 1 ? sites[0] : ANY_SITE;
+  // A role in a site cannot change labels.
+  const needs = ({ verb, label }: BulkAction): Permission =>
+    label === "Label" ? [verb, "vms", projects[0]] : [verb, "vms", projects[0], site];
   const items = BULK_ACTIONS.map((action) => ({
     label: action.label,
     danger: action.danger,
     // Permissions differ between projects; the dialog reports each VM that the API refuses.
-    needs: projects.length === 1 ? ([action.verb, "vms", projects[0]] as Permission) : undefined,
+    needs: projects.length === 1 ? needs(action) : undefined,
     disabledReason: vms.every((vm) => action.skipReason?.(vm))
       ? "This action applies to none of the selected VMs"
       : undefined,

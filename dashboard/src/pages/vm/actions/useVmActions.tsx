@@ -50,12 +50,14 @@ export function useVmActions() {
       return cause && `Not possible while the VM is ${cause}`;
     };
     const connect = ["connect", "vms", vm.project] as const;
+    const operate = ["write", "vms", vm.project, vm.site] as const;
     const actions: (VmAction | false)[] = [
       startable && {
         label: "Start",
         icon: Play,
         prominent: true,
         onSelect: send("start"),
+        needs: operate,
         disabledReason: refusal("start"),
       },
       vm.state === "paused" && {
@@ -63,6 +65,7 @@ export function useVmActions() {
         icon: Play,
         prominent: true,
         onSelect: send("resume"),
+        needs: operate,
         disabledReason: refusal("resume"),
       },
       stoppable && {
@@ -70,32 +73,42 @@ export function useVmActions() {
         icon: CircleStop,
         prominent: true,
         onSelect: ask(StopDialog),
+        needs: operate,
         disabledReason: refusal("force-stop"),
       },
       running && {
         label: "Restart",
         icon: RotateCw,
         onSelect: ask(RestartDialog),
+        needs: operate,
         disabledReason: refusal("restart"),
       },
       running && {
         label: "Pause",
         icon: Pause,
         onSelect: send("pause"),
+        needs: operate,
         disabledReason: refusal("pause"),
       },
       running && {
         label: "Reset",
         icon: Zap,
         onSelect: ask(ResetDialog),
+        needs: operate,
         disabledReason: refusal("reset"),
       },
-      { label: "Open console", icon: Terminal, to: paths.vm(vm, "console"), needs: connect },
+      {
+        label: "Open console",
+        icon: Terminal,
+        to: paths.vm(vm, "console"),
+        needs: ["connect", "vms", vm.project, vm.site],
+      },
       {
         label: "Migrate",
         icon: ArrowRightLeft,
         prominent: true,
         onSelect: ask(MigrateDialog),
+        needs: operate,
         disabledReason: refusal("migrate"),
       },
       {
@@ -109,6 +122,7 @@ export function useVmActions() {
         icon: Pencil,
         prominent: true,
         to: paths.vmEdit(vm),
+        needs: operate,
         disabledReason: refusal("edit"),
       },
       {

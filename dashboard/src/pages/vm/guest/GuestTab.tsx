@@ -21,7 +21,7 @@ const NEEDS_AGENT = "Needs the QEMU guest agent.";
 
 const guestAccess = (vm: Vm) =>
   ({
-    needs: ["connect", "vms", vm.project],
+    needs: ["connect", "vms", vm.project, vm.site],
     disabledReason: vm.state !== "running" && "The VM is not running",
   }) as const;
 
