@@ -126,6 +126,12 @@ pub enum OverrideRejection {
     Disconnected,
 }
 
+impl OverrideRejection {
+    fn of_obstacle(obstacle: StopMode) -> Self {
+        if obstacle == StopMode::Force { Self::NoLease } else { Self::Disconnected }
+    }
+}
+
 /// Hypervisor poll interval while a guest shuts down. It is short so that a lost libvirt event
 /// barely delays the user's stop request.
 const POLL_INTERVAL_STOPPING: Duration = Duration::from_secs(1);
@@ -242,15 +248,22 @@ impl HostReconciler {
         if let Some(rejection) =
             entry.reconciler.start_obstacle().filter(|_| target != TargetState::Stopped)
         {
-            return Err(match rejection {
-                StopMode::Force => OverrideRejection::NoLease,
-                _ => OverrideRejection::Disconnected,
-            });
+            return Err(OverrideRejection::of_obstacle(rejection));
         }
         let local_override = LocalOverride { target, stop_mode, revision: desired.revision };
         entry.reconciler.handle_override();
         self.unwritten.overrides.insert(vm, local_override);
         Ok(())
+    }
+
+    /// Checks that `vm` could be started again if it were stopped now.
+    ///
+    /// # Errors
+    /// If the VM is unknown, or would be kept off.
+    pub fn check_restart(&self, vm: VmId) -> Result<(), OverrideRejection> {
+        let entry = self.vms.get(&vm).ok_or(OverrideRejection::Unknown)?;
+        let obstacle = entry.reconciler.restart_obstacle();
+        obstacle.map_or(Ok(()), |it| Err(OverrideRejection::of_obstacle(it)))
     }
 
     /// Handles the completion of the pending journal write ([`HostAction::WriteJournal`]).

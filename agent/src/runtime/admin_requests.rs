@@ -7,7 +7,9 @@ use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::site::register::TakeoverCause;
 use novacron_protocol::vm::{ConsoleKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::wire::local::{LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm};
+use novacron_protocol::wire::local::{
+    LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm, StopVm,
+};
 use novacron_protocol::wire::site::SitePeer;
 use novacron_protocol::wire::uplink::LocalUplink;
 use novacron_protocol::{Name, VmId};
@@ -45,10 +47,13 @@ pub(super) fn handle(
         LocalRequest::Start { vm } => {
             apply_override(core, now, origin, &vm, TargetState::Running, StopMode::Graceful)
         }
-        LocalRequest::Stop { vm, how } => match how.stop_mode() {
-            Ok(mode) => apply_override(core, now, origin, &vm, TargetState::Stopped, mode),
-            Err(message) => LocalResponse::Rejected(message),
-        },
+        LocalRequest::Stop { vm, how } => stop(core, now, origin, &vm, how),
+        LocalRequest::StopForRestart { vm, how } => {
+            match find(core, &vm).map(|found| core.check_restart(found.id)) {
+                Some(Err(rejection)) => LocalResponse::Rejected(rejection.to_string()),
+                _ => stop(core, now, origin, &vm, how),
+            }
+        }
         LocalRequest::Pause { vm } => {
             apply_override(core, now, origin, &vm, TargetState::Paused, StopMode::Graceful)
         }
@@ -157,6 +162,19 @@ fn take_over(
             LocalResponse::TakenOver(taken.map(|vm| vm.name.clone()).collect())
         }
         Err(rejection) => LocalResponse::Rejected(format!("cannot take over: {rejection}")),
+    }
+}
+
+fn stop(
+    core: &mut HostReconciler,
+    now: std::time::Duration,
+    origin: &str,
+    text: &str,
+    how: StopVm,
+) -> LocalResponse {
+    match how.stop_mode() {
+        Ok(mode) => apply_override(core, now, origin, text, TargetState::Stopped, mode),
+        Err(message) => LocalResponse::Rejected(message),
     }
 }
 

@@ -544,17 +544,20 @@ impl VmCommand {
     /// Translates the command into local agent requests, or `None` if `--local` does not support
     /// it.
     pub(crate) fn local_requests(&self) -> Option<Vec<LocalRequest>> {
-        let stop = |args: &StopArgs| {
-            Some(LocalRequest::Stop { vm: args.vms.vm.clone()?, how: args.request() })
-        };
         Some(match self {
             Self::List(filter) if filter.query().is_empty() && !filter.clusters.all_clusters => {
                 vec![LocalRequest::List]
             }
             Self::Start(args) => vec![LocalRequest::Start { vm: args.vms.vm.clone()? }],
-            Self::Stop(args) => vec![stop(args)?],
+            Self::Stop(args) => {
+                vec![LocalRequest::Stop { vm: args.vms.vm.clone()?, how: args.request() }]
+            }
             Self::Restart(args) => {
-                vec![stop(args)?, LocalRequest::Start { vm: args.vms.vm.clone()? }]
+                let (vm, how) = (args.vms.vm.clone()?, args.request());
+                vec![
+                    LocalRequest::StopForRestart { vm: vm.clone(), how },
+                    LocalRequest::Start { vm },
+                ]
             }
             Self::Pause(args) => vec![LocalRequest::Pause { vm: args.vms.vm.clone()? }],
             Self::Resume(args) => vec![LocalRequest::Resume { vm: args.vms.vm.clone()? }],

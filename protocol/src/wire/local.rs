@@ -24,6 +24,11 @@ pub enum LocalRequest {
         vm: String,
         how: StopVm,
     },
+    /// Stops a VM, unless the agent would refuse to start it afterwards.
+    StopForRestart {
+        vm: String,
+        how: StopVm,
+    },
     /// Suspends the guest's vCPUs.
     Pause {
         vm: String,

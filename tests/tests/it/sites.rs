@@ -223,13 +223,13 @@ fn two_hosts_work_on_without_their_uplink() -> Result<()> {
         site.lab.hosts[other].power_off()?;
         site.lab.hosts[lost].power_on()?;
         site.expect_no_change(FAILED_OVER)?;
-        let refusal = site.lab.hosts[lost].locally(&["vm", "start", "till"]).err();
-        ensure!(
-            refusal
-                .context("the start was promised")?
-                .to_string()
-                .contains("may be running on another host")
-        );
+        for verb in ["start", "restart"] {
+            let refusal = site.lab.hosts[lost].locally(&["vm", verb, "till"]).err();
+            let refusal = refusal.context("the start was promised")?.to_string();
+            ensure!(refusal.contains("may be running on another host"), "{refusal}");
+        }
+        let listed = site.lab.hosts[lost].locally(&["vm", "list"])?;
+        ensure!(!listed.contains("local override"), "{listed}");
         site.lab.hosts[other].power_on()?;
         ensure!([site.await_host(&site.till)?, site.await_host(&site.kiosk)?] == [other; 2]);
 

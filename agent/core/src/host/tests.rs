@@ -156,6 +156,26 @@ fn vms_start_in_order_after_a_host_boot() {
     assert_eq!(tasks(&mut host), next, "the first VM hangs");
 }
 
+/// Returns a host that has not ruled out that its VM was taken over.
+fn unconfirmed_host(state: DomainState) -> HostReconciler {
+    let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
+    let mut host = reconciler(Duration::ZERO, journal);
+    actions(&mut host);
+    host.handle_observed(MS, &[DomainInfo::new(vm_id(1), state)]);
+    assert_eq!(host.check_restart(vm_id(1)), Ok(()));
+    let entry = host.vms.get_mut(&vm_id(1)).unwrap();
+    entry.reconciler.handle_site(true, crate::vm::Retraction::Done);
+    host
+}
+
+#[test]
+fn restart_is_refused_if_the_vm_could_not_start_again() {
+    for state in [DomainState::Off, DomainState::On] {
+        let host = unconfirmed_host(state);
+        assert_eq!(host.check_restart(vm_id(1)), Err(OverrideRejection::NoLease));
+    }
+}
+
 #[test]
 fn local_override_lasts_until_the_next_revision() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };

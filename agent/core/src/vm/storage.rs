@@ -111,6 +111,11 @@ impl VmReconciler {
         self.hold.or((self.may_not_start() && !self.state.is_up()).then_some(StopMode::Force))
     }
 
+    /// Like [`Self::start_obstacle`], for the time after the VM has stopped.
+    pub(crate) fn restart_obstacle(&self) -> Option<StopMode> {
+        self.hold.or(self.may_not_start().then_some(StopMode::Force))
+    }
+
     fn may_not_start(&self) -> bool {
         self.storage.lacks_lease || self.storage.awaits_standby
     }

@@ -39,6 +39,9 @@ pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalReque
         }
     }
     match send(socket, last)? {
+        // The host lost its lease, for example, while the guest was shutting down.
+        (_, LocalResponse::Rejected(reason)) if !before.is_empty() => Err(CliError::new(reason)
+            .hint("the VM has stopped, and stays off until you run `novacron --local vm start`")),
         (_, LocalResponse::Rejected(reason)) => Err(CliError::new(reason)),
         (_, LocalResponse::Console(text)) => invocation.output.text(&sanitize::lines(&text)),
         (value, LocalResponse::Site(found)) => {
