@@ -242,7 +242,10 @@ impl CommandLine {
             return backup::local::run(&invocation, socket, command);
         }
         match invocation.local() {
-            Some(socket) => local::run(&invocation, socket, &self.command.local_requests()?),
+            Some(socket) => {
+                let awaits_stop = matches!(&self.command, Command::Vm(it) if it.awaits_stop());
+                local::run(&invocation, socket, &self.command.local_requests()?, awaits_stop)
+            }
             None => self.command.run(&invocation),
         }
     }

@@ -541,6 +541,11 @@ impl VmCommand {
         }
     }
 
+    /// Whether the command is a stop that returns only when the VM is off.
+    pub(crate) fn awaits_stop(&self) -> bool {
+        matches!(self, Self::Stop(args) if !args.detach.is_set())
+    }
+
     /// Translates the command into local agent requests, or `None` if `--local` does not support
     /// it.
     pub(crate) fn local_requests(&self) -> Option<Vec<LocalRequest>> {

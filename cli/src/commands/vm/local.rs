@@ -8,10 +8,10 @@ use std::thread;
 use std::time::Duration;
 
 use novacron_protocol::Name;
-use novacron_protocol::vm::VmState;
+use novacron_protocol::vm::{TargetState, VmState};
 use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalSite, LocalVm};
 use novacron_protocol::wire::uplink::{LocalUplink, UplinkState};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
@@ -21,19 +21,26 @@ use crate::sanitize;
 
 /// Timeout for a response on the agent's admin socket. A healthy agent responds immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than the longest grace period for a shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends `requests` to the local agent in order and prints the last response.
 ///
 /// Between requests, waits until the affected VM is off. All requests except the last must
-/// therefore be stop requests.
-pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalRequest]) -> CliResult {
+/// therefore be stop requests. With `awaits_stop`, the last is one too, and is also waited for.
+pub(crate) fn run(
+    invocation: &Invocation,
+    socket: &Path,
+    requests: &[LocalRequest],
+    awaits_stop: bool,
+) -> CliResult {
     let (last, before) = requests.split_last().expect("every command sends at least one request");
     for request in before {
         match send(socket, request)?.1 {
             LocalResponse::Rejected(reason) => return Err(CliError::new(reason)),
             LocalResponse::Vms(vms) => {
-                vms.iter().try_for_each(|vm| wait_until_off(socket, vm))?;
+                vms.iter().try_for_each(|vm| wait_until_off(socket, vm).map(drop))?;
             }
             _ => {}
         }
@@ -61,6 +68,14 @@ pub(crate) fn run(invocation: &Invocation, socket: &Path, requests: &[LocalReque
                 ),
             };
             invocation.output.print(&value["taken-over"], text)
+        }
+        (_, LocalResponse::Vms(vms)) if awaits_stop => {
+            let vm = wait_until_off(socket, vms.first().ok_or_else(unexpected)?)?;
+            let text = format!(
+                "{} is stopped; the control plane is updated when the agent reconnects\n",
+                vm.name
+            );
+            invocation.output.print(&json!([vm]), text)
         }
         (value, LocalResponse::Vms(vms)) => {
             let value = value.get("vms").cloned().unwrap_or_default();
@@ -90,19 +105,31 @@ pub(crate) fn unexpected() -> CliError {
     CliError::new("the agent's response does not fit the request")
 }
 
-/// Polls until the VM has stopped or failed.
-fn wait_until_off(socket: &Path, vm: &LocalVm) -> CliResult {
+/// Polls until the VM has stopped or failed, and returns its last state.
+fn wait_until_off(socket: &Path, vm: &LocalVm) -> CliResult<LocalVm> {
+    let failure = |cause: &str| CliError::new(format!("{} did not stop: {cause}", vm.name));
+    let mut waited = Duration::ZERO;
     loop {
         let (_, LocalResponse::Vms(vms)) = send(socket, &LocalRequest::List)? else {
-            return Ok(());
+            return Err(unexpected());
         };
-        match vms.iter().find(|seen| seen.id == vm.id) {
-            Some(seen) if seen.state == VmState::Failed => {
-                return Err(CliError::new(format!("{} did not stop: {}", vm.name, seen.reason)));
+        let seen = vms.into_iter().find(|seen| seen.id == vm.id);
+        let seen = seen.ok_or_else(|| failure("it has left this host"))?;
+        // The target changes only once the agent has journaled the request. Until then, a VM that
+        // is about to start is listed as stopped too.
+        match (seen.target == TargetState::Stopped, seen.state) {
+            (true, VmState::Stopped) => return Ok(seen),
+            (true, VmState::Failed) => return Err(failure(&seen.reason)),
+            (false, _) if waited >= RESPONSE_TIMEOUT => {
+                return Err(failure(&format!("its desired state is {}", seen.target)));
             }
-            Some(seen) if seen.state != VmState::Stopped => thread::sleep(POLL_INTERVAL),
-            _ => return Ok(()),
+            _ if waited >= STOP_TIMEOUT => {
+                return Err(failure(&format!("it is still {}", seen.state))
+                    .hint("the agent keeps trying; follow that with `novacron --local vm list`"));
+            }
+            _ => thread::sleep(POLL_INTERVAL),
         }
+        waited += POLL_INTERVAL;
     }
 }
 
@@ -213,7 +240,6 @@ mod tests {
     use super::*;
     use crate::commands::fixture::invocation;
     use novacron_protocol::wire::local::StopVm;
-    use serde_json::json;
     use std::os::unix::net::UnixListener;
 
     fn vm(name: &str, state: &str, target: &str, overridden: bool) -> LocalVm {
@@ -224,27 +250,49 @@ mod tests {
         .unwrap()
     }
 
-    #[test]
-    fn restart_waits_until_the_vm_is_off() {
+    /// Runs `requests` against an agent that answers with `states`, each a state and a target.
+    /// Returns the kinds of the requests that it got.
+    fn exchange(requests: &[LocalRequest], waits: bool, states: &[(&str, &str)]) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("local.sock");
         let listener = UnixListener::bind(&socket).unwrap();
-        let agent = thread::spawn(move || {
-            let states = ["running", "stopping", "stopped", "stopped"];
-            states.map(|state| {
+        let vms =
+            Vec::from_iter(states.iter().map(|(state, target)| vm("web1", state, target, true)));
+        let (kinds_tx, kinds_rx) = std::sync::mpsc::channel();
+        thread::spawn(move || {
+            for vm in vms {
                 let mut stream = BufReader::new(listener.accept().unwrap().0);
                 let mut line = String::new();
                 stream.read_line(&mut line).unwrap();
-                let response = LocalResponse::Vms(vec![vm("web1", state, "stopped", true)]);
-                writeln!(stream.get_mut(), "{}", serde_json::to_string(&response).unwrap())
-                    .unwrap();
-                line.split('"').nth(1).unwrap().to_owned()
-            })
+                kinds_tx.send(line.split('"').nth(1).unwrap().to_owned()).unwrap();
+                let response = serde_json::to_string(&LocalResponse::Vms(vec![vm])).unwrap();
+                writeln!(stream.get_mut(), "{response}").unwrap();
+            }
         });
+        run(&invocation(), &socket, requests, waits).unwrap();
+        kinds_rx.try_iter().collect()
+    }
+
+    #[test]
+    fn restart_waits_until_the_vm_is_off() {
         let name = || "web1".to_owned();
-        let stop = LocalRequest::Stop { vm: name(), how: StopVm::default() };
-        run(&invocation(), &socket, &[stop, LocalRequest::Start { vm: name() }]).unwrap();
-        assert_eq!(agent.join().unwrap(), ["stop", "list", "list", "start"]);
+        let stop = LocalRequest::StopForRestart { vm: name(), how: StopVm::default() };
+        let states = ["running", "stopping", "stopped", "stopped"].map(|it| (it, "stopped"));
+        let kinds = exchange(&[stop, LocalRequest::Start { vm: name() }], false, &states);
+        assert_eq!(kinds, ["stop-for-restart", "list", "list", "start"]);
+    }
+
+    #[test]
+    fn stop_waits_until_the_vm_is_off_unless_detached() {
+        let stop = [LocalRequest::Stop { vm: "web1".to_owned(), how: StopVm::default() }];
+        let states = [
+            ("stopped", "stopped"),
+            ("stopped", "running"),
+            ("stopping", "stopped"),
+            ("stopped", "stopped"),
+        ];
+        assert_eq!(exchange(&stop, true, &states), ["stop", "list", "list", "list"]);
+        assert_eq!(exchange(&stop, false, &states[..1]), ["stop"]);
     }
 
     #[test]

@@ -43,8 +43,10 @@ fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()> {
         println!("after a boot without a network VMs run again after {:.1?}", booted.elapsed());
 
         let stopped = lab.hosts[0].locally(&["vm", "stop", "spare", "--force"])?;
-        ensure!(stopped.contains("spare will be stopped"), "{stopped}");
-        wait::for_true("the spare VM to stop", LIMIT, || Ok(hypervisor::copies(&spare)? == 0))?;
+        ensure!(stopped.contains("spare is stopped"), "{stopped}");
+        wait::for_true("the spare VM's process to exit", LIMIT, || {
+            Ok(hypervisor::copies(&spare)? == 0)
+        })?;
         let listed = lab.hosts[0].locally(&["vm", "list"])?;
         ensure!(listed.contains("stopped (local override)"), "{listed}");
 
