@@ -5,7 +5,7 @@
 
 use novacron_protocol::OperationId;
 use novacron_protocol::backup::restore::ObservedRestore;
-use novacron_protocol::vm::{DiskOrigin, TargetState};
+use novacron_protocol::vm::{DiskOrigin, TargetState, VmState};
 
 use super::VmReconciler;
 use super::transition::VmPhase;
@@ -15,22 +15,32 @@ use super::transition::VmPhase;
 pub enum RestoreRejection {
     #[error("it is not stopped; stop it first")]
     NotStopped,
+    #[error("it is still stopping; retry when it has stopped")]
+    Stopping,
     #[error("it is migrating, or another host may be running it")]
     NotOwned,
-    #[error("it is busy, or its disks have not been created; retry later")]
+    #[error("its disks have not been created yet; retry later")]
+    NoDisks,
+    #[error("it is busy with another task; retry later")]
     Busy,
 }
 
 impl VmReconciler {
     /// Begins restore `id`. The caller carries it out, and reports its end as that of a task.
     pub(crate) fn begin_local_restore(&mut self, id: OperationId) -> Result<(), RestoreRejection> {
-        if self.desired.target != TargetState::Stopped || self.state.is_up() {
+        if self.desired.target != TargetState::Stopped {
             return Err(RestoreRejection::NotStopped);
+        }
+        if self.state.is_up() || self.reported_state == VmState::Stopping {
+            return Err(RestoreRejection::Stopping);
         }
         if !self.is_sole_owner() {
             return Err(RestoreRejection::NotOwned);
         }
-        if !self.is_idle() || self.desired.origin != DiskOrigin::Image {
+        if self.desired.origin != DiskOrigin::Image {
+            return Err(RestoreRejection::NoDisks);
+        }
+        if !self.is_idle() {
             return Err(RestoreRejection::Busy);
         }
         self.enter(VmPhase::InAction);

@@ -29,11 +29,18 @@ fn local_restore_needs_a_stopped_vm_of_this_host() {
     let migration_role = MigrationRole::Destination { attempt: 1, from };
     for (vm, state, rejection) in [
         (desired_vm(1), DomainState::Off, RestoreRejection::NotStopped),
-        (stopped(), DomainState::On, RestoreRejection::NotStopped),
+        (stopped(), DomainState::On, RestoreRejection::Stopping),
         (DesiredVm { migration_role, ..stopped() }, DomainState::Off, RestoreRejection::NotOwned),
     ] {
         assert_eq!(host_with(vm, state).begin_local_restore(vm_id(1), id()), Err(rejection));
     }
+}
+
+#[test]
+fn local_restore_says_that_the_guest_is_still_shutting_down() {
+    let mut host = host_with(stopped(), DomainState::On);
+    assert_eq!(tasks(&mut host).len(), 1);
+    assert_eq!(host.begin_local_restore(vm_id(1), id()), Err(RestoreRejection::Stopping));
 }
 
 #[test]
