@@ -37,10 +37,16 @@ export function Peers({ site }: { site: LocalSite }) {
   if (site.peers.length === 0) return null;
   const state = (peer: LocalPeer) => {
     if (peer.is_answering) return <Badge tone="ok">answers</Badge>;
+    if (peer.is_confirmed_down) return <Badge tone="warn">confirmed down</Badge>;
     return site.asks_peers ? <Badge tone="warn">does not answer</Badge> : <Badge>not asked</Badge>;
   };
-  const vms = (peer: LocalPeer) =>
-    peer.standby_vms.map((vm) => (peer.unready_vms.includes(vm) ? `${vm} (not ready)` : vm));
+  // Even without VMs to start, the first takeover ends this host's wait for the peer.
+  const mayTakeOver = (peer: LocalPeer) =>
+    site.asks_peers &&
+    !peer.is_answering &&
+    (!peer.is_confirmed_down || peer.standby_vms.length > 0);
+  const skipped = (peer: LocalPeer) =>
+    peer.skipped_vms.map((vm) => <div key={vm.name}>{`${vm.name}: ${vm.reason}`}</div>);
   return (
     <Section title="Other hosts" description="To control a host's VMs, open that host's page.">
       <div className="grid">
@@ -49,8 +55,7 @@ export function Peers({ site }: { site: LocalSite }) {
             key={peer.name}
             title={peer.name}
             actions={
-              site.asks_peers &&
-              !peer.is_answering && (
+              mayTakeOver(peer) && (
                 <Button variant="danger" onClick={() => setLost(peer)}>
                   {peer.name} is off: take over
                 </Button>
@@ -61,7 +66,8 @@ export function Peers({ site }: { site: LocalSite }) {
               items={[
                 ["State", state(peer)],
                 ["Address", peer.address],
-                ["VMs to take over", vms(peer).join(", ")],
+                ["VMs to take over", peer.standby_vms.join(", ")],
+                peer.skipped_vms.length > 0 && ["Would not fail over", skipped(peer)],
               ]}
             />
           </Card>

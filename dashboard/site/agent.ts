@@ -27,8 +27,10 @@ export interface LocalPeer {
   name: string;
   address: string | null;
   is_answering: boolean;
+  is_confirmed_down: boolean;
+  /** The VMs that a takeover would start now. */
   standby_vms: string[];
-  unready_vms: string[];
+  skipped_vms: { name: string; reason: string }[];
 }
 
 /** The host's connection to the control plane. */

@@ -39,7 +39,7 @@ use novacron_protocol::wire::site::{
     SiteMessage, SiteReport,
 };
 use novacron_protocol::{Generation, HostId, Millis, Timestamp, VmId};
-pub use standby::TakeoverRejection;
+pub use standby::{ClaimObstacle, TakeoverRejection};
 pub use state::{SiteNotes, SiteState};
 
 /// Number of events that a host keeps for the control plane. Beyond it, the oldest are dropped.

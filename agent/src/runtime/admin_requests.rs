@@ -8,7 +8,7 @@ use novacron_protocol::site::register::TakeoverCause;
 use novacron_protocol::vm::{ConsoleKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::local::{
-    LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm, StopVm,
+    LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm, SkippedVm, StopVm,
 };
 use novacron_protocol::wire::site::SitePeer;
 use novacron_protocol::wire::uplink::LocalUplink;
@@ -119,16 +119,24 @@ fn site(
     host: &Name,
     uplink: LocalUplink,
 ) -> LocalSite {
-    let (desired, unready) = (core.desired(), &core.site_report().status.unready);
+    let desired = core.desired();
     let peer = |peer: &SitePeer| {
         let is_its = |vm: &&DesiredVm| vm.failover.as_ref().is_some_and(|it| it.partner == peer.id);
-        let unready = desired.standby.iter().filter(|vm| is_its(vm) && unready.contains(&vm.id));
+        let (mut standby_vms, mut skipped_vms) = (Vec::new(), Vec::new());
+        for vm in desired.standby.iter().filter(is_its) {
+            let name = vm.name.clone();
+            match core.check_takeover(peer.id, vm.id) {
+                Ok(()) => standby_vms.push(name),
+                Err(obstacle) => skipped_vms.push(SkippedVm { name, reason: obstacle.to_string() }),
+            }
+        }
         LocalPeer {
             name: peer.name.clone(),
             address: peer.address.map(|address| address.ip()),
-            unready_vms: unready.map(|vm| vm.name.clone()).collect(),
             is_answering: core.is_answering(now, peer.id),
-            standby_vms: desired.standby.iter().filter(is_its).map(|vm| vm.name.clone()).collect(),
+            is_confirmed_down: core.is_confirmed_down(peer.id),
+            standby_vms,
+            skipped_vms,
         }
     };
     let HeldLease { lease, is_confirmed } = core.lease();

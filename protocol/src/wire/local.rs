@@ -122,10 +122,19 @@ pub struct LocalPeer {
     pub name: Name,
     pub address: Option<IpAddr>,
     pub is_answering: bool,
-    /// Its VMs that have this host as their standby host.
+    /// Whether a person, its BMC or the control plane has confirmed that it is off.
+    pub is_confirmed_down: bool,
+    /// Its VMs that a takeover would start on this host now.
     pub standby_vms: Vec<Name>,
-    /// Those of them that this host could not start now.
-    pub unready_vms: Vec<Name>,
+    /// Its other VMs that have this host as their standby host.
+    pub skipped_vms: Vec<SkippedVm>,
+}
+
+/// A VM that a takeover would not start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkippedVm {
+    pub name: Name,
+    pub reason: String,
 }
 
 /// The agent's view of a VM.

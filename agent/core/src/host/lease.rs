@@ -13,7 +13,7 @@ use novacron_protocol::{Generation, HostId, Timestamp, VmId};
 
 use super::{HostReconciler, takeover};
 use crate::desired::{DesiredRejection, contains_vm};
-use crate::site::{HeldLease, LocalVms, SiteMember, TakeoverRejection, assigned_vm};
+use crate::site::{ClaimObstacle, HeldLease, LocalVms, SiteMember, TakeoverRejection, assigned_vm};
 use crate::vm::Retraction;
 use crate::vm::transition::VmPhase;
 
@@ -86,6 +86,19 @@ impl HostReconciler {
         self.handle_now(now);
         self.step_site();
         self.site.take_over(now, peer, cause)
+    }
+
+    /// Checks that [`Self::take_over`] from `peer` would start `vm`.
+    ///
+    /// # Errors
+    /// With the reason why it would not.
+    pub fn check_takeover(&self, peer: HostId, vm: VmId) -> Result<(), ClaimObstacle> {
+        self.site.check_takeover(peer, vm)
+    }
+
+    /// Whether a person, its BMC or the control plane has confirmed that `peer` is off.
+    pub fn is_confirmed_down(&self, peer: HostId) -> bool {
+        self.site.is_confirmed_down(peer)
     }
 
     /// Lists the silent peers whose VMs can fail over only if their BMC says that they are off.

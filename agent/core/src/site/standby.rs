@@ -29,6 +29,21 @@ pub enum TakeoverRejection {
     Outdated,
 }
 
+/// Why a takeover would not start a VM of which this host is the standby host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ClaimObstacle {
+    #[error("this host has not heard from its host whether it should run")]
+    NoRecord,
+    #[error("the control plane decides where it restarts")]
+    Released,
+    #[error("its host last reported it as stopped, moving or not yet protected")]
+    NotOffered,
+    #[error("this host lacks its latest spec")]
+    Outdated,
+    #[error("this host is not ready to start it, for example for lack of its replica or image")]
+    NotReady,
+}
+
 impl SiteMember {
     /// Takes over from `peer` without a vote, and returns the VMs that this host will start.
     pub(crate) fn take_over(
@@ -181,16 +196,39 @@ impl SiteMember {
         record: &LeaseRecord,
         cause: TakeoverCause,
     ) -> Vec<(VmId, Ownership)> {
-        let claim = |(id, offer): (&VmId, &Ownership)| {
-            let (known, is_ready) = self.vms.standby.get(id)?;
-            let is_current = (offer.host, offer.standby, offer.epoch)
-                == (known.host, known.standby, known.epoch)
-                && offer.host == record.host
-                && offer.released_at <= known.released_at
-                && self.notes.takeovers.get(id).is_none_or(|it| it.epoch <= offer.epoch);
-            (*is_ready && is_current).then(|| (*id, offer.claimed(self.timestamp(now), cause)))
-        };
-        record.vms.iter().filter_map(claim).filter(|_| self.stopping.is_none()).collect()
+        let offers = record.vms.iter().filter(|(id, _)| self.check_claim(record, **id).is_ok());
+        offers.map(|(id, offer)| (*id, offer.claimed(self.timestamp(now), cause))).collect()
+    }
+
+    /// Checks that [`Self::take_over`] from `peer` would start `vm`.
+    pub(crate) fn check_takeover(&self, peer: HostId, vm: VmId) -> Result<(), ClaimObstacle> {
+        let record = self.consensus.record(peer).ok_or(ClaimObstacle::NoRecord)?;
+        if matches!(record.status, LeaseStatus::Released(_)) {
+            return Err(ClaimObstacle::Released);
+        }
+        self.check_claim(record, vm)
+    }
+
+    fn check_claim(&self, record: &LeaseRecord, vm: VmId) -> Result<(), ClaimObstacle> {
+        let offer = record.vms.get(&vm).ok_or(ClaimObstacle::NotOffered)?;
+        let (known, is_ready) = self.vms.standby.get(&vm).ok_or(ClaimObstacle::Outdated)?;
+        let is_current = (offer.host, offer.standby, offer.epoch)
+            == (known.host, known.standby, known.epoch)
+            && offer.host == record.host
+            && offer.released_at <= known.released_at
+            && self.notes.takeovers.get(&vm).is_none_or(|it| it.epoch <= offer.epoch);
+        if !is_current {
+            return Err(ClaimObstacle::Outdated);
+        }
+        if !*is_ready || self.stopping.is_some() {
+            return Err(ClaimObstacle::NotReady);
+        }
+        Ok(())
+    }
+
+    /// Whether `peer` is known to be off.
+    pub(crate) fn is_confirmed_down(&self, peer: HostId) -> bool {
+        self.assigned.site.as_deref().is_some_and(|site| self.is_off(site, peer))
     }
 
     /// Whether the host of `vm` offers it only with a newer spec than the `known` one.
@@ -202,5 +240,51 @@ impl SiteMember {
     /// Whether `peer` is asking for a lease, and so is alive.
     fn is_asking(&self, now: Duration, site: &DesiredSite, peer: HostId) -> bool {
         self.asked_at.get(&peer).is_some_and(|at| now < *at + voter_timeout(site.timers.lease))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use novacron_protocol::Timestamp;
+    use novacron_protocol::site::register::Register;
+
+    use super::*;
+    use crate::site::testing::{at, host, with_voters};
+    use crate::vm::testing::vm_id;
+
+    #[test]
+    fn only_the_vms_that_a_takeover_claims_have_no_obstacle() {
+        let known = Ownership {
+            epoch: 1,
+            host: host(2),
+            standby: host(1),
+            has_disks: true,
+            takeover: None,
+            released_at: Timestamp::ZERO,
+        };
+        let edited = Ownership { released_at: Timestamp(1), ..known };
+        let (stored, options) = with_voters();
+        let mut state = Arc::unwrap_or_clone(stored);
+        let record = LeaseRecord {
+            host: host(2),
+            vms: [(vm_id(1), known), (vm_id(3), known), (vm_id(4), edited)].into(),
+            ..state.registers[&host(1)].record.clone()
+        };
+        state.registers.insert(host(2), Register::new(record.clone()));
+        let mut member = SiteMember::new(at(0), options, Arc::new(state));
+        member.vms.standby = [1, 2, 3, 4].map(|it| (vm_id(it), (known, it != 3))).into();
+
+        assert_eq!(
+            [1, 2, 3, 4].map(|it| member.check_takeover(host(2), vm_id(it)).err()),
+            [
+                None,
+                Some(ClaimObstacle::NotOffered),
+                Some(ClaimObstacle::NotReady),
+                Some(ClaimObstacle::Outdated)
+            ]
+        );
+        assert_eq!(member.check_takeover(host(3), vm_id(1)), Err(ClaimObstacle::NoRecord));
+        let claims = member.claims(at(0), &record, TakeoverCause::Operator);
+        assert_eq!(Vec::from_iter(claims.into_iter().map(|(vm, _)| vm)), [vm_id(1)]);
     }
 }

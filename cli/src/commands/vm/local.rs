@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use novacron_protocol::Name;
 use novacron_protocol::vm::{TargetState, VmState};
-use novacron_protocol::wire::local::{LocalRequest, LocalResponse, LocalSite, LocalVm};
+use novacron_protocol::wire::local::{LocalPeer, LocalRequest, LocalResponse, LocalSite, LocalVm};
 use novacron_protocol::wire::uplink::{LocalUplink, UplinkState};
 use serde_json::{Value, json};
 
@@ -156,31 +156,37 @@ fn accepted(request: &LocalRequest, vm: &LocalVm) -> String {
     }
 }
 
-fn site(invocation: &Invocation, site: &LocalSite) -> String {
+fn peers(invocation: &Invocation, peers: &[LocalPeer], asks_peers: bool) -> String {
     let mut table = Table::new(&["HOST", "STATE", "VMS THAT WOULD FAIL OVER TO THIS HOST"]);
-    for peer in &site.peers {
+    let mut skipped = String::new();
+    for peer in peers {
         let state = match peer.is_answering {
             true => Cell::toned("answering", Tone::Good),
-            false if !site.asks_peers => Cell::dim("not asked"),
+            false if peer.is_confirmed_down => Cell::toned("confirmed down", Tone::Bad),
+            false if !asks_peers => Cell::dim("not asked"),
             false => Cell::toned("silent", Tone::Warn),
         };
-        let vm = |name: &Name| match peer.unready_vms.contains(name) {
-            true => format!("{name} (not ready)"),
-            false => name.to_string(),
-        };
-        let vms = Vec::from_iter(peer.standby_vms.iter().map(vm)).join(", ");
+        let vms = Vec::from_iter(peer.standby_vms.iter().map(Name::as_str)).join(", ");
         table.row(vec![
             Cell::new(&peer.name),
             state,
             Cell::or_dash(Some(vms).filter(|it| !it.is_empty())),
         ]);
+        for vm in &peer.skipped_vms {
+            let (name, host, reason) = (&vm.name, &peer.name, sanitize::one_line(&vm.reason));
+            skipped.push_str(&format!("{name} of {host} would not fail over: {reason}\n"));
+        }
     }
+    invocation.output.table_or(&table, "it knows no other host") + &skipped
+}
+
+fn site(invocation: &Invocation, site: &LocalSite) -> String {
     let lease = if site.has_lease {
         "may run its HA VMs"
     } else {
         "has no lease, and keeps its HA VMs off"
     };
-    let peers = invocation.output.table_or(&table, "it knows no other host");
+    let peers = peers(invocation, &site.peers, site.asks_peers);
     let hypervisor = match site.is_hypervisor_ready {
         true => "",
         false => "its hypervisor does not answer, so its VMs cannot be changed\n",
@@ -302,6 +308,20 @@ mod tests {
         NAME  STATE    DESIRED                   ID                                    REASON
         web1  stopped  stopped (local override)  0192ab01-0000-7000-8000-000000000000
         db1   stopped  running                   0192ab01-0000-7000-8000-000000000000
+        ");
+    }
+
+    #[test]
+    fn peers_are_listed_with_the_reasons_for_skipped_vms() {
+        let peer: LocalPeer = serde_json::from_value(json!({
+            "name": "h1", "address": null, "is_answering": false, "is_confirmed_down": false,
+            "standby_vms": ["till"], "skipped_vms": [{ "name": "kiosk", "reason": "it is stopped" }],
+        }))
+        .unwrap();
+        insta::assert_snapshot!(peers(&invocation(), &[peer], true), @r"
+        HOST  STATE   VMS THAT WOULD FAIL OVER TO THIS HOST
+        h1    silent  till
+        kiosk of h1 would not fail over: it is stopped
         ");
     }
 }

@@ -61,7 +61,7 @@ fn cut_off_site_fails_over_with_its_newest_backup_and_restores_an_older_one() ->
         let (name, other) = (site.lab.hosts[lost].name(), 1 - lost);
         wait::for_true("the standby host to be ready", LIMIT, || {
             let peers = site.lab.hosts[other].locally(&["host", "list"])?;
-            Ok(peers.contains("ledger") && !peers.contains("not ready"))
+            Ok(peers.contains("ledger") && !peers.contains("would not fail over"))
         })?;
         site.shop.set_uplink(false)?;
         site.expect_no_change(FAILED_OVER)?;
