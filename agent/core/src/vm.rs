@@ -138,6 +138,9 @@ const DISCONNECTED: &str = "stopped because the host cannot reach the control pl
 /// Status message for a VM that is kept stopped because another host may have taken it over.
 const NO_LEASE: &str =
     "kept off because the host has no lease: it cannot reach the rest of its site";
+/// Status message for a VM whose host has not ruled out, since it booted, that it was taken over.
+const AWAITS_PEERS: &str = "waiting for the other hosts of its site, which may be running it; with \
+                            the uplink up, that normally ends after the site's startup grace";
 /// Status message for a VM that stops or cannot start because of its host.
 const HOST_SHUTDOWN: &str = "the host is shutting down";
 /// Error message for a one-time action, such as a snapshot, that was interrupted before its result
@@ -271,7 +274,7 @@ impl VmReconciler {
 
     /// Only the end of a lease forces a VM off.
     fn hold_reason(&self) -> &'static str {
-        if self.hold == Some(StopMode::Force) { NO_LEASE } else { DISCONNECTED }
+        if self.hold == Some(StopMode::Force) { self.lease_reason() } else { DISCONNECTED }
     }
 
     /// Records whether the polled domain has snapshots, and why it last stopped.

@@ -177,6 +177,13 @@ fn restart_is_refused_if_the_vm_could_not_start_again() {
 }
 
 #[test]
+fn vm_says_that_it_waits_for_the_other_hosts_after_a_boot() {
+    let host = unconfirmed_host(DomainState::Off);
+    let (_, seen) = host.observed().next().unwrap();
+    assert!(seen.reason.starts_with("waiting for the other hosts"), "{}", seen.reason);
+}
+
+#[test]
 fn local_override_lasts_until_the_next_revision() {
     let journal = JournalState { desired: set(1, vec![desired_vm(1)]), ..JournalState::default() };
     let mut host = reconciler(Duration::ZERO, journal.clone());

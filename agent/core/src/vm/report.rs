@@ -7,7 +7,7 @@ use novacron_protocol::wire::desired::ObservedVm;
 
 use super::retry::RetryKind;
 use super::transition::{VmGoal, VmPhase};
-use super::{HOST_SHUTDOWN, NO_LEASE, VmReconciler};
+use super::{HOST_SHUTDOWN, VmReconciler};
 
 /// Reason reported for a guest that the hypervisor has paused.
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
@@ -37,7 +37,7 @@ impl VmReconciler {
             }
             _ if self.stops_with_host() => (self.reported_state, HOST_SHUTDOWN),
             _ if self.is_held_off() => (self.reported_state, self.hold_reason()),
-            _ if self.awaits_lease() => (self.reported_state, NO_LEASE),
+            _ if self.awaits_lease() => (self.reported_state, self.lease_reason()),
             _ if self.is_stalled_by_standby() => (self.reported_state, ObservedVm::AWAITS_STANDBY),
             _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
             _ => (self.reported_state, self.drift_message.as_str()),

@@ -120,6 +120,11 @@ impl VmReconciler {
         self.storage.lacks_lease || self.storage.awaits_standby
     }
 
+    /// The status message for a VM that may not run for lack of a lease.
+    pub(super) fn lease_reason(&self) -> &'static str {
+        if self.storage.awaits_standby { super::AWAITS_PEERS } else { super::NO_LEASE }
+    }
+
     /// Whether the VM is off only because a start needs the lease.
     pub(super) fn awaits_lease(&self) -> bool {
         let should_run = self.desired.target == TargetState::Running;
