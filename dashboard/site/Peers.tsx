@@ -8,7 +8,7 @@ function TakeoverDialog({ peer, onClose }: { peer: LocalPeer; onClose: () => voi
   async function confirm() {
     const vms = await takeOver(peer);
     if (vms.length > 0) toast(`This host is starting ${vms.join(", ")}`);
-    else toast(`This host no longer waits for ${peer.name}, but took over none of its VMs`, "warn");
+    else toast(`${peer.name} is confirmed down, and this host's VMs no longer wait for it`);
   }
   return (
     <ConfirmDialog

@@ -56,18 +56,8 @@ pub(crate) fn run(
         }
         (_, LocalResponse::Backups(_)) => Err(unexpected()),
         (value, LocalResponse::TakenOver(vms)) => {
-            let names = Vec::from_iter(vms.iter().map(Name::as_str));
-            let text = match names.is_empty() {
-                true => {
-                    "this host no longer waits for that one, and could take over none of its VMs\n"
-                        .to_owned()
-                }
-                false => format!(
-                    "this host is starting {}; follow that with `novacron --local vm list`\n",
-                    names.join(", ")
-                ),
-            };
-            invocation.output.print(&value["taken-over"], text)
+            let LocalRequest::TakeOver { host } = last else { return Err(unexpected()) };
+            invocation.output.print(&value["taken-over"], taken_over(host, &vms))
         }
         (_, LocalResponse::Vms(vms)) if awaits_stop => {
             let vm = wait_until_off(socket, vms.first().ok_or_else(unexpected)?)?;
@@ -142,6 +132,16 @@ fn round_trip(socket: &Path, request: &LocalRequest) -> std::io::Result<Value> {
     let mut response = String::new();
     BufReader::new(stream).read_line(&mut response)?;
     Ok(serde_json::from_str(&response)?)
+}
+
+fn taken_over(host: &str, vms: &[Name]) -> String {
+    let names = Vec::from_iter(vms.iter().map(Name::as_str)).join(", ");
+    let outcome = match vms {
+        [] => "there is no VM to take over; `novacron --local host list` names any that stay off"
+            .to_owned(),
+        _ => format!("this host is starting {names}; follow that with `novacron --local vm list`"),
+    };
+    format!("{host} is confirmed down, and this host's own VMs no longer wait for it\n{outcome}\n")
 }
 
 fn accepted(request: &LocalRequest, vm: &LocalVm) -> String {
@@ -322,6 +322,14 @@ mod tests {
         HOST  STATE   VMS THAT WOULD FAIL OVER TO THIS HOST
         h1    silent  till
         kiosk of h1 would not fail over: it is stopped
+        ");
+    }
+
+    #[test]
+    fn takeover_without_vms_reads_as_a_success() {
+        insta::assert_snapshot!(taken_over("h2", &[]), @r"
+        h2 is confirmed down, and this host's own VMs no longer wait for it
+        there is no VM to take over; `novacron --local host list` names any that stay off
         ");
     }
 }
