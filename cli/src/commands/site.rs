@@ -175,8 +175,10 @@ fn health(health: SiteHealth) -> Cell {
     }
 }
 
-fn tolerance(tolerance: HostLossTolerance) -> Cell {
+fn tolerance(health: SiteHealth, tolerance: HostLossTolerance) -> Cell {
     match tolerance {
+        // The control plane cannot tell what a site that it does not reach would survive.
+        _ if health == SiteHealth::Unreachable => Cell::dim("unknown"),
         HostLossTolerance::No => Cell::toned("no", Tone::Warn),
         HostLossTolerance::WithUplink => Cell::new("yes, while the uplink is up"),
         HostLossTolerance::WithUplinkOrBmc => {
@@ -199,7 +201,7 @@ fn list(invocation: &Invocation, sites: &[SiteView]) -> String {
             Cell::new(format!("{}/{}", status.connected, status.host_count)),
             Cell::new(status.vms),
             Cell::new(status.ha_vms),
-            tolerance(status.survives_host_loss),
+            tolerance(status.health, status.survives_host_loss),
         ]);
     }
     invocation.output.table_or(&table, "no sites; create one with `novacron site create`")
@@ -213,7 +215,7 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
         .push("description", Cell::or_dash(Some(&spec.description).filter(|it| !it.is_empty())))
         .push("labels", Cell::or_dash(Some(&meta.labels).filter(|it| !it.is_empty())))
         .push("health", health(status.health))
-        .push("survives a host's loss", tolerance(status.survives_host_loss))
+        .push("survives a host's loss", tolerance(status.health, status.survives_host_loss))
         .push("time zone", Cell::new(&spec.time_zone))
         .push(
             "maintenance windows",
@@ -243,4 +245,16 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
     let hint =
         format!("no hosts; add some with `novacron token create --role host --site {}`", meta.name);
     format!("{}\n{}", invocation.output.fields(&fields), invocation.output.table_or(&table, &hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tolerance_of_an_unreachable_site_is_unknown() {
+        let cell = |health| tolerance(health, HostLossTolerance::No);
+        assert_eq!(cell(SiteHealth::Unreachable), Cell::dim("unknown"));
+        assert_eq!(cell(SiteHealth::Degraded), Cell::toned("no", Tone::Warn));
+    }
 }
