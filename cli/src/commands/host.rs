@@ -11,6 +11,7 @@ use novacron_api::host::{
 use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::Name;
 use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
+use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
 
 use super::scheduling::{cloud, rules};
 use super::{metrics, resource};
@@ -255,10 +256,18 @@ fn share(
     Cell::new(capacity.map_or(used.clone(), |capacity| format!("{used}/{}", of(capacity))))
 }
 
+/// Returns the host's site. A cloud host has none.
+fn site_of(host: &HostView) -> Option<&str> {
+    host.cloud.is_none().then(|| host.meta.labels.value(SITE_LABEL).unwrap_or(DEFAULT_SITE))
+}
+
 fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
-    let mut table = Table::new(&[
+    const TITLES: &[&str] = &[
         "NAME", "STATE", ">SINCE", "CORDON", ">VMS", ">CPUS", ">MEMORY", ">DISK", "ID", "TAINTS",
-    ]);
+        "SITE",
+    ];
+    let has_sites = hosts.iter().filter_map(site_of).any(|site| site != DEFAULT_SITE);
+    let mut table = Table::new(if has_sites { TITLES } else { &TITLES[..TITLES.len() - 1] });
     for (host, id) in resolve::with_short_ids(hosts, |host| host.meta.id) {
         let (capacity, used) = (host.capacity.as_ref(), &host.allocated);
         let kind = match (&host.cloud, host.is_witness) {
@@ -266,7 +275,7 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
             (None, true) => " (witness)",
             (None, false) => "",
         };
-        table.row(vec![
+        let mut row = vec![
             Cell::new(&host.meta.name),
             Cell::toned(format!("{}{kind}", host.connectivity), tone(host.connectivity)),
             Cell::new(age::since(host.connectivity_since, invocation.now)),
@@ -282,7 +291,9 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
             share(capacity, used.disk.to_string(), |capacity| capacity.disk.to_string()),
             Cell::dim(id),
             Cell::or_dash(rules::joined(&host.spec.taints)),
-        ]);
+        ];
+        row.extend(has_sites.then(|| Cell::or_dash(site_of(host))));
+        table.row(row);
     }
     invocation
         .output
@@ -461,5 +472,14 @@ mod tests {
         pools:       fast: 60 GiB of 100 GiB free
         joined:      2026-11-20T08:37:00.000Z
         ");
+    }
+
+    #[test]
+    fn host_list_names_sites_once_a_host_has_one() {
+        let mut hosts = [host("h1", 1, "connected"), host("h2", 2, "connected")];
+        hosts[1].meta.labels = serde_json::from_value(json!({ "site": "shop" })).unwrap();
+        let text = list(&invocation(), &hosts);
+        let last = Vec::from_iter(text.lines().filter_map(|it| it.split_whitespace().next_back()));
+        assert_eq!(last, ["SITE", "default", "shop"]);
     }
 }
