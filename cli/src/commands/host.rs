@@ -5,10 +5,11 @@ pub(super) mod power;
 mod replace;
 
 use clap::Subcommand;
+use novacron_api::ProblemCode;
 use novacron_api::host::{
-    ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, RenameHost,
+    ConfirmDown, CordonHost, DomainView, HostSpec, HostView, LostVms, PoolView, RenameHost,
 };
-use novacron_client::{ApiRequest, JsonResponse};
+use novacron_client::{ApiRequest, Client, JsonResponse};
 use novacron_protocol::Name;
 use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
@@ -23,6 +24,9 @@ use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::resolve;
 use novacron_api::resource::ResourceManifest;
+
+/// Maximum attempts to update a host.
+const TRIES_MAX: u32 = 8;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
@@ -191,15 +195,11 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             &format!("the new name of {host}"),
         ),
         HostCommand::Move { host, site } => {
-            let HostView { meta, mut spec, .. } = resolve::find::<HostView>(client, &host)?.view;
-            let state = format!("in site {site}");
-            spec.site = Some(site);
-            let (target, manifest) =
-                (format!("/hosts/{}", meta.id), ResourceManifest::new(meta.name, spec));
-            report(
-                client.execute(&ApiRequest::replace(&target, &manifest, meta.etag))?.json()?,
-                &state,
-            )
+            let moved = edit_spec(client, &host, |_, spec| {
+                spec.site = Some(site.clone());
+                Ok(())
+            })?;
+            report(moved, &format!("in site {site}"))
         }
         HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Bmc(args) => power::set_bmc(invocation, args),
@@ -235,6 +235,27 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             invocation.output.show(&found.value, || Ok(domains(invocation, &found.view)))
         }
         HostCommand::Metrics { host, range } => metrics::chart::host(invocation, &host, &range),
+    }
+}
+
+/// Applies `change` to the spec of `host`. The ETag also changes with the host's status, so after a
+/// mismatch the change is applied again to the latest spec, which keeps concurrent edits.
+pub(super) fn edit_spec(
+    client: &Client,
+    host: &str,
+    change: impl Fn(&Name, &mut HostSpec) -> CliResult,
+) -> CliResult<JsonResponse<HostView>> {
+    let mut tries = 0;
+    loop {
+        let HostView { meta, mut spec, .. } = resolve::find::<HostView>(client, host)?.view;
+        change(&meta.name, &mut spec)?;
+        let target = format!("/hosts/{}", meta.id);
+        let manifest = ResourceManifest::new(meta.name, spec);
+        tries += 1;
+        match client.execute(&ApiRequest::replace(&target, &manifest, meta.etag)) {
+            Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
+            response => return Ok(response?.json()?),
+        }
     }
 }
 
@@ -395,9 +416,12 @@ fn push_platform(fields: &mut Fields, platform: &HostPlatform) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::fixture::invocation;
+    use crate::client::fake::{FakeAuthority, FakeResponse};
+    use crate::commands::fixture::{self, invocation};
     use crate::testing::with_meta;
+    use novacron_api::Problem;
     use serde_json::json;
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     pub(super) fn host_value(name: &str) -> serde_json::Value {
         serde_json::to_value(host(name, 1, "connected")).unwrap()
@@ -481,5 +505,26 @@ mod tests {
         let text = list(&invocation(), &hosts);
         let last = Vec::from_iter(text.lines().filter_map(|it| it.split_whitespace().next_back()));
         assert_eq!(last, ["SITE", "default", "shop"]);
+    }
+
+    #[test]
+    fn move_is_retried_and_keeps_a_concurrent_edit() {
+        let authority = FakeAuthority::new();
+        let has_changed = AtomicBool::new(false);
+        let member = authority.member(move |_, request| {
+            if request.method.as_str() == "PUT" && !has_changed.swap(true, Ordering::SeqCst) {
+                let problem = Problem::new(ProblemCode::PreconditionFailed, "it has changed");
+                return FakeResponse::problem(&problem);
+            }
+            let mut host = host_value("h2");
+            if has_changed.load(Ordering::SeqCst) {
+                host["spec"]["cordon"] = json!("new fan");
+            }
+            FakeResponse::json(200, &host)
+        });
+        let (text, outcome) = fixture::run(&authority, &[&member], "host move h2 --site shop");
+        assert_eq!((text.as_str(), outcome), ("h2 is in site shop\n", Ok(())));
+        let put = member.requests().into_iter().rfind(|request| request.method == "PUT").unwrap();
+        assert_eq!(put.json()["spec"], json!({ "cordon": "new fan", "site": "shop" }));
     }
 }

@@ -4,10 +4,6 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use clap::Args;
-use novacron_api::ProblemCode;
-use novacron_api::host::HostView;
-use novacron_api::resource::ResourceManifest;
-use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::scheduling::cloud::CloudPolicy;
 use novacron_protocol::scheduling::rules::{
     AffinityRule, FailureDomain, PlacementRules, SpreadRule, Taint, Toleration,
@@ -15,12 +11,10 @@ use novacron_protocol::scheduling::rules::{
 use novacron_protocol::{Labels, Name};
 use serde_json::{Map, Value, json};
 
+use crate::commands::host::edit_spec;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::resolve;
 
-/// Maximum attempts to update a host, whose ETag also changes with its status.
-const TRIES_MAX: u32 = 8;
 /// The keys in a rule that are not labels.
 const RULE_OPTIONS: [&str; 3] = ["topology", "weight", "max-skew"];
 
@@ -202,23 +196,14 @@ pub(crate) fn replace_taint(
     key: &Name,
     new: Option<&Taint>,
 ) -> CliResult {
-    let client = invocation.client()?;
-    let mut tries = 0;
-    let host: JsonResponse<HostView> = loop {
-        let HostView { meta, mut spec, .. } = resolve::find::<HostView>(client, host)?.view;
+    let host = edit_spec(invocation.client()?, host, |name, spec| {
         if new.is_none() && spec.taints.iter().all(|taint| taint.key != *key) {
-            return Err(CliError::new(format!("host {} has no taint {key}", meta.name)));
+            return Err(CliError::new(format!("host {name} has no taint {key}")));
         }
         spec.taints.retain(|taint| taint.key != *key);
         spec.taints.extend(new.cloned());
-        let target = format!("/hosts/{}", meta.id);
-        let manifest = ResourceManifest::new(meta.name, spec);
-        tries += 1;
-        match client.execute(&ApiRequest::replace(&target, &manifest, meta.etag)) {
-            Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
-            response => break response?.json()?,
-        }
-    };
+        Ok(())
+    })?;
     let taints = joined(&host.view.spec.taints).unwrap_or_else(|| "none".to_owned());
     invocation.output.print(&host.value, format!("taints of {}: {taints}\n", host.view.meta.name))
 }
