@@ -5,10 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use novacron_api::ProblemCode;
 use novacron_api::resource::{KindInfo, ResourceVerb};
-use novacron_client::{Client, ClientError, JsonResponse, encode};
-use novacron_protocol::Labels;
+use novacron_client::{ApiRequest, Client, ClientError, JsonResponse, RawResponse, encode};
+use novacron_protocol::{Labels, LogIndex};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
@@ -17,6 +19,9 @@ use crate::output::yaml;
 use crate::resolve::{self, AnyResource, ResourceView};
 use crate::sanitize;
 use crate::wait::{self, Detach};
+
+/// Maximum attempts to update a resource whose status keeps changing.
+const TRIES_MAX: u32 = 8;
 
 // Selects the projects that a list covers.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -122,6 +127,36 @@ pub(super) fn show<T: ResourceView>(
 ) -> CliResult {
     let resource = resolve::find(invocation.client()?, reference)?;
     invocation.output.show(&resource.value, || Ok(render(invocation, &resource.view)))
+}
+
+/// Replaces the resource at `path`, which was `read` with `etag`.
+///
+/// The ETag also changes with the status. After a mismatch, the request is therefore sent again,
+/// unless somebody else has edited the resource.
+pub(crate) fn replace(
+    client: &Client,
+    path: &str,
+    (read, mut etag): (&Value, LogIndex),
+    body: &impl Serialize,
+) -> CliResult<RawResponse> {
+    #[derive(Deserialize)]
+    struct ResourceVersion {
+        etag: LogIndex,
+    }
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        match client.execute(&ApiRequest::replace(path, body, etag)) {
+            Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {
+                let now: JsonResponse<ResourceVersion> = client.get(path)?;
+                if ["name", "labels", "spec"].into_iter().any(|key| now.value[key] != read[key]) {
+                    return Err(error.into());
+                }
+                etag = now.view.etag;
+            }
+            response => return Ok(response?),
+        }
+    }
 }
 
 /// Deletes a resource by name or ID. Use only for resource kinds that the API deletes immediately,

@@ -131,15 +131,16 @@ pub(super) fn run(invocation: &Invocation, command: ManageCommand) -> CliResult 
             invocation.output.print(&peer.value, show(invocation, &peer.view))
         }
         ManageCommand::Edit { peer, projects, role, accept_migrations } => {
-            let PeerView { meta, spec, .. } = resolve::find::<PeerView>(client, &peer)?.view;
+            let found = resolve::find::<PeerView>(client, &peer)?;
+            let PeerView { meta, spec, .. } = found.view;
             let spec = PeerGrant {
                 projects: projects.map_or(spec.projects, BTreeSet::from_iter),
                 role: role.unwrap_or(spec.role),
                 accept_migrations: accept_migrations.unwrap_or(spec.accept_migrations),
             };
             let manifest = ResourceManifest { name: meta.name, labels: meta.labels, spec };
-            let request = ApiRequest::replace(&format!("/peers/{}", meta.id), &manifest, meta.etag);
-            let updated = client.execute(&request)?.json::<PeerView>()?;
+            let (path, read) = (format!("/peers/{}", meta.id), (&found.value, meta.etag));
+            let updated = resource::replace(client, &path, read, &manifest)?.json::<PeerView>()?;
             invocation.output.print(&updated.value, format!("peer {} is updated\n", manifest.name))
         }
         ManageCommand::Delete { peer, force } => {

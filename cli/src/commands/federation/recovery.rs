@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use novacron_api::federation::recovery::{
     RecoveryFailover, RecoveryPlanView, RecoveryRole, RecoveryTest,
 };
-use novacron_client::{ApiRequest, Client, JsonResponse};
+use novacron_client::{Client, JsonResponse};
 use novacron_protocol::federation::recovery::{RecoveryPlanSpec, RecoveryState, RecoveryStep};
 use novacron_protocol::{Millis, Name};
 use serde_json::json;
@@ -171,7 +171,7 @@ fn set(client: &Client, plan: &PlanResponse, settings: PlanSettings) -> CliResul
         spec.mappings.pools = mappings.pools;
     }
     let body = json!({ "name": meta.name, "labels": meta.labels, "spec": spec });
-    Ok(client.execute(&ApiRequest::replace(&path(plan), &body, meta.etag))?.json()?)
+    Ok(resource::replace(client, &path(plan), (&plan.value, meta.etag), &body)?.json()?)
 }
 
 fn fail_over(invocation: &Invocation, args: &FailoverArgs, name: &str) -> CliResult<PlanResponse> {

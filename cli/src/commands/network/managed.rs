@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use novacron_api::network::{NetworkView, ProjectNetwork, VmPorts};
 use novacron_api::resource::ResourceManifest;
-use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::network::{
     AddressReservation, ForwardProtocol, NetworkLink, NetworkSpec, PortForward,
@@ -211,12 +210,13 @@ fn update(
     change: impl FnOnce(&mut NetworkSpec) -> CliResult,
 ) -> CliResult {
     let client = invocation.client()?;
-    let NetworkView { meta, mut spec, .. } = resolve::find(client, reference)?.view;
+    let found = resolve::find::<NetworkView>(client, reference)?;
+    let NetworkView { meta, mut spec, .. } = found.view;
     change(&mut spec)?;
     check_reservations(&spec)?;
     let body = ResourceManifest { name: meta.name, labels: meta.labels, spec };
-    let request = ApiRequest::replace(&format!("/networks/{}", meta.id), &body, meta.etag);
-    let updated = client.execute(&request)?.json::<NetworkView>()?;
+    let (path, read) = (format!("/networks/{}", meta.id), (&found.value, meta.etag));
+    let updated = resource::replace(client, &path, read, &body)?.json::<NetworkView>()?;
     output::warn(&updated.view.status.warnings);
     invocation.output.print(&updated.value, format!("network {} is updated\n", body.name))
 }

@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use novacron_api::pool::StoragePoolView;
 use novacron_api::resource::ResourceManifest;
-use novacron_client::{ApiRequest, Client, JsonResponse};
+use novacron_client::{Client, JsonResponse};
 use novacron_protocol::storage::pool::{
     DiskCache, PoolBackend, PoolHealth, PoolSecret, PoolSettings, PoolState,
 };
@@ -195,7 +195,8 @@ fn is_being_checked(pool: &StoragePoolView) -> bool {
 
 fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     let client = invocation.client()?;
-    let StoragePoolView { meta, mut spec, .. } = resolve::find(client, &args.pool)?.view;
+    let found = resolve::find::<StoragePoolView>(client, &args.pool)?;
+    let StoragePoolView { meta, mut spec, .. } = found.view;
     if args.all_hosts {
         spec.host_labels = Labels::default();
     }
@@ -204,8 +205,8 @@ fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     }
     let spec = args.settings.apply(spec)?;
     let body = ResourceManifest { name: meta.name, labels: meta.labels, spec };
-    let request = ApiRequest::replace(&format!("/pools/{}", meta.id), &body, meta.etag);
-    let pool = client.execute(&request)?.json::<StoragePoolView>()?;
+    let (path, read) = (format!("/pools/{}", meta.id), (&found.value, meta.etag));
+    let pool = resource::replace(client, &path, read, &body)?.json::<StoragePoolView>()?;
     invocation.output.print(&pool.value, format!("pool {} is updated\n", body.name))
 }
 

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use novacron_api::repository::RepositoryView;
-use novacron_client::ApiRequest;
 use novacron_protocol::Name;
 use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
 use novacron_repository::RepositoryKey;
@@ -11,6 +10,7 @@ use serde_json::json;
 
 use crate::commands::backup::location::{LocationArgs, credentials, read_text};
 use crate::commands::cluster::recovery;
+use crate::commands::resource;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::{output, resolve, wait};
@@ -156,7 +156,8 @@ pub(super) fn create(invocation: &Invocation, mut args: CreateArgs) -> CliResult
 
 pub(super) fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     let client = invocation.client()?;
-    let RepositoryView { meta, mut spec, .. } = resolve::find(client, &args.repository)?.view;
+    let found = resolve::find::<RepositoryView>(client, &args.repository)?;
+    let RepositoryView { meta, mut spec, .. } = found.view;
     if let Some(new) = args.location {
         let (RepositoryLocation::Directory { path: old } | RepositoryLocation::S3 { url: old, .. }) =
             &mut spec.location;
@@ -169,7 +170,7 @@ pub(super) fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
     let spec = args.settings.apply(spec)?;
     let body = json!({ "name": meta.name, "labels": meta.labels, "spec": spec });
     let path = format!("/repositories/{}", meta.id);
-    let response = client.execute(&ApiRequest::replace(&path, &body, meta.etag))?;
+    let response = resource::replace(client, &path, (&found.value, meta.etag), &body)?;
     let text = format!("repository {} is updated\n", meta.name);
     invocation.output.print(&response.json::<RepositoryView>()?.value, text)
 }
