@@ -1,14 +1,12 @@
 // Shows and edits the taints of a host.
 
 import { useState } from "react";
-import { api, type Schema, unwrap } from "~/api";
-import { ifUnchanged } from "~/pages/alerts/draft";
+import { ApiError, type Schema } from "~/api";
 import { DeviceList } from "~/pages/vm-form/DeviceFields";
 import { CheckboxField, FormDialog, Notice, TextField } from "~/ui";
 import type { HostDialogProps } from "./dialogs";
+import { editSpec } from "./editSpec";
 import "~/pages/vm-form/vm-form.css";
-
-const PATH = "/api/v1/hosts/{host}";
 
 const describe = ({ key, value, soft }: Schema<"Taint">) =>
   `${key}${value ? `=${value}` : ""}${soft ? " (soft)" : ""}`;
@@ -25,14 +23,14 @@ export function TaintNotice({ host }: { host: Schema<"HostView"> }) {
 
 /** Replaces the host's taints. */
 export function TaintsDialog({ host, onClose }: HostDialogProps) {
-  const [taints, setTaints] = useState(host.spec.taints ?? []);
-  async function save() {
-    // The ETag changes with the host's status, so it may be outdated by now.
-    const path = { host: host.id };
-    const latest = await unwrap(api.GET(PATH, { params: { path } }));
-    const body = { name: latest.name, spec: { ...latest.spec, taints } };
-    return unwrap(api.PUT(PATH, { params: { path, header: ifUnchanged(latest) }, body }));
-  }
+  const [original] = useState(host.spec.taints ?? []);
+  const [taints, setTaints] = useState(original);
+  const save = () =>
+    editSpec(host.id, (spec) => {
+      if (JSON.stringify(spec.taints ?? []) !== JSON.stringify(original))
+        throw new ApiError(409, { detail: "the taints have changed; open this dialog again" });
+      return { ...spec, taints };
+    });
   return (
     <FormDialog
       title={`Taints of ${host.name}`}
