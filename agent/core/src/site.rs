@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bmc::BmcProbe;
 use consensus::LeaseConsensus;
 use contact::{Contact, Deadlines, VoterAnswer};
 use novacron_protocol::limits::{SITE_EVENTS_PER_REPORT_MAX, TEXT_LEN_MAX};
@@ -118,6 +119,7 @@ pub(crate) struct SiteMember {
     is_confirmed: bool,
     /// Whether the peer is known to wait for this host after a boot. See the module `bmc`.
     is_awaited: bool,
+    bmc_probe: Option<BmcProbe>,
     /// When this process learned of [`SiteNotes::has_unverified_vms`].
     unverified_since: Duration,
     is_fencer_running: bool,
@@ -165,6 +167,7 @@ impl SiteMember {
             fence: Generation(0),
             is_confirmed: options.inherited.is_confirmed,
             is_awaited: false,
+            bmc_probe: None,
             unverified_since: now,
             is_fencer_running: true,
             stopping: None,
@@ -406,6 +409,7 @@ impl SiteMember {
                     .filter(|(id, (known, is_ready))| !*is_ready || self.lacks_spec(**id, known))
                     .map(|(id, _)| *id)
                     .collect(),
+                failing_bmc: self.failing_bmc(),
             },
             takeovers: self.takeovers().iter().map(|(vm, takeover)| (*vm, *takeover)).collect(),
             revoked: records

@@ -1,4 +1,5 @@
-//! Asks the BMCs of silent peers whether they are off. It never switches any power.
+//! Asks the BMCs of silent peers whether they are off, and checks beforehand that they would answer.
+//! It never switches any power.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,6 +19,29 @@ const INTERVAL: Duration = Duration::from_secs(3);
 
 /// Runs until the event loop has ended.
 pub(super) async fn run(inputs_tx: mpsc::Sender<LoopInput>) {
+    // A probe that times out must not delay a takeover.
+    tokio::join!(ask_about_silent_peers(inputs_tx.clone()), probe(inputs_tx));
+}
+
+async fn probe(inputs_tx: mpsc::Sender<LoopInput>) {
+    let due = |core: &mut HostReconciler| core.bmc_to_probe(clock::since_boot());
+    while let Some(bmc) = with_reconciler(&inputs_tx, due).await {
+        if let Some((peer, access)) = bmc {
+            let reading = read_power(access.clone()).await;
+            if let Err(error) = &reading {
+                tracing::warn!(host = %peer, %error, "the probe of a peer's BMC failed");
+            }
+            let has_answered = reading.is_ok();
+            let note = move |core: &mut HostReconciler| {
+                core.handle_bmc_probe(clock::since_boot(), access, has_answered);
+            };
+            with_reconciler(&inputs_tx, note).await;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn ask_about_silent_peers(inputs_tx: mpsc::Sender<LoopInput>) {
     let due = |core: &mut HostReconciler| core.bmcs_to_ask(clock::since_boot());
     // The peers whose BMC's failure is in the log already.
     let mut failing = BTreeSet::<HostId>::new();

@@ -206,6 +206,8 @@ pub struct LeaseReport {
     pub unreachable: Vec<HostId>,
     /// The VMs that this host is the standby host of, but could not start now. Sorted.
     pub unready: Vec<VmId>,
+    /// The peer whose BMC this host would ask before a takeover, if the latest probe of it failed.
+    pub failing_bmc: Option<HostId>,
 }
 
 /// Something that was done on a host without the control plane.

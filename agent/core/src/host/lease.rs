@@ -107,6 +107,16 @@ impl HostReconciler {
         if self.ups.is_on_battery() { Vec::new() } else { self.site.bmcs_to_ask(now) }
     }
 
+    /// Returns the peer whose BMC is due for a probe, which checks that the BMC works.
+    pub fn bmc_to_probe(&self, now: Duration) -> Option<(HostId, BmcAccess)> {
+        self.site.bmc_to_probe(now)
+    }
+
+    /// Notes for the control plane whether a probe with `access` got a reading.
+    pub fn handle_bmc_probe(&mut self, now: Duration, access: BmcAccess, has_answered: bool) {
+        self.site.handle_bmc_probe(now, access, has_answered);
+    }
+
     /// Handles the answer "off" of the BMC of `peer`. `asked_at` is a time before the question was
     /// sent. Returns the VMs that this host will start.
     pub fn handle_peer_off(

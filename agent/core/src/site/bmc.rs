@@ -11,6 +11,8 @@
 //! - The site has no third host.
 //! - The peer keeps each VM until the standby host knows that it is no longer offered (see `offers`).
 //!   A standby host that was excused from that first catches up with the peer's record.
+//!
+//! A *probe* only finds out whether the BMC works. It carries no reading, and affects only the report.
 
 use std::time::Duration;
 
@@ -21,7 +23,51 @@ use novacron_protocol::{HostId, VmId};
 
 use super::SiteMember;
 
+/// Time between probes. It is long because BMCs lock an account after a few wrong passwords in a row.
+const PROBE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The result of the latest probe of a peer's BMC.
+#[derive(Debug)]
+pub(super) struct BmcProbe {
+    access: BmcAccess,
+    at: Duration,
+    has_answered: bool,
+}
+
 impl SiteMember {
+    /// Returns the BMC on which a takeover may depend, if its settings are new or its probe is old.
+    pub(crate) fn bmc_to_probe(&self, now: Duration) -> Option<(HostId, BmcAccess)> {
+        let (peer, access) = self.needed_bmc()?;
+        let is_due = self.probe_of(access).is_none_or(|it| now >= it.at + PROBE_INTERVAL);
+        is_due.then(|| (peer, access.clone()))
+    }
+
+    pub(crate) fn handle_bmc_probe(
+        &mut self,
+        now: Duration,
+        access: BmcAccess,
+        has_answered: bool,
+    ) {
+        self.bmc_probe = Some(BmcProbe { access, at: now, has_answered });
+        self.next_step = Duration::ZERO;
+    }
+
+    /// The peer whose BMC has failed the latest probe with its current settings.
+    pub(super) fn failing_bmc(&self) -> Option<HostId> {
+        let (peer, access) = self.needed_bmc()?;
+        self.probe_of(access).is_some_and(|it| !it.has_answered).then_some(peer)
+    }
+
+    fn needed_bmc(&self) -> Option<(HostId, &BmcAccess)> {
+        let peer = self.assigned.site.as_deref()?.only_peer()?;
+        let access = peer.bmc.as_deref().filter(|_| !self.vms.standby.is_empty())?;
+        Some((peer.id, access))
+    }
+
+    fn probe_of(&self, access: &BmcAccess) -> Option<&BmcProbe> {
+        self.bmc_probe.as_ref().filter(|it| it.access == *access)
+    }
+
     /// Lists the peers from which this host would take VMs over if they were off, with their BMCs.
     pub(crate) fn bmcs_to_ask(&self, now: Duration) -> Vec<(HostId, BmcAccess)> {
         let Some(site) = self.assigned.site.as_deref() else { return Vec::new() };
@@ -196,6 +242,47 @@ mod tests {
             takeovers: Vec::new(),
         };
         assert!(member.handle_message(now, VoterId::Host(host(2)), SiteMessage::Renewed(reply)));
+    }
+
+    #[test]
+    fn bmc_is_probed_rarely_and_reported_while_it_fails() {
+        let mut member = booted(&[2], false, true);
+        let failing = |member: &SiteMember| member.report(at(400)).status.failing_bmc;
+        let (_, access) = member.bmc_to_probe(at(0)).unwrap();
+        assert_eq!(failing(&member), None);
+        member.handle_bmc_probe(at(1), access, false);
+        assert_eq!(failing(&member), Some(host(2)));
+        assert!(member.bmc_to_probe(at(300)).is_none());
+
+        let (_, access) = member.bmc_to_probe(at(301)).unwrap();
+        member.handle_bmc_probe(at(302), access, true);
+        assert_eq!(failing(&member), None);
+    }
+
+    #[test]
+    fn new_password_is_probed_at_once_and_only_by_a_standby_host() {
+        let mut member = booted(&[2], false, true);
+        let (_, access) = member.bmc_to_probe(at(0)).unwrap();
+        member.handle_bmc_probe(at(1), access, false);
+        let mut site = Box::new(site(true));
+        site.peers[0].bmc.as_mut().unwrap().password = BmcPassword("new".to_owned());
+        member.handle_assigned(Arc::new(DesiredSet { site: Some(site), ..DesiredSet::default() }));
+        assert_eq!(member.report(at(2)).status.failing_bmc, None);
+        assert!(member.bmc_to_probe(at(2)).is_some());
+        member.handle_vms(LocalVms::default());
+        assert!(member.bmc_to_probe(at(2)).is_none());
+    }
+
+    #[test]
+    fn probe_neither_causes_nor_prevents_a_takeover() {
+        for has_answered in [false, true] {
+            let mut member = booted(&[2], false, true);
+            hear_peer(&mut member, at(200));
+            let (_, access) = member.bmc_to_probe(at(205)).unwrap();
+            member.handle_bmc_probe(at(206), access, has_answered);
+            assert_eq!(member.taken_vms().count(), 0);
+            assert_eq!(member.handle_peer_off(at(206), host(2), at(205)), [vm_id(2)]);
+        }
     }
 
     #[test]

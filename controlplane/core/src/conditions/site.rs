@@ -1,5 +1,6 @@
 //! Tells which failures a site would survive now.
 
+use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::site::register::VoterId;
 use novacron_protocol::site::status::{
@@ -53,7 +54,7 @@ impl State {
                 has_witness: host.status.lease.voters.contains(&VoterId::Witness),
                 vms: own().count() as u32,
                 ha_vms,
-                problem,
+                problem: problem.or_else(|| self.bmc_problem_of(host)),
             });
         }
         let connected =
@@ -112,8 +113,15 @@ impl State {
     /// Whether the standby host of `vm` would take it over on the word of a BMC.
     fn standby_asks_bmc(&self, vm: &Vm) -> bool {
         let standby = vm.standby_host().and_then(|id| self.host(id));
-        let peer = standby.and_then(|host| host.status.site.as_ref()?.only_peer());
-        peer.is_some_and(|peer| peer.bmc.is_some() && Some(peer.id) == vm.status.host)
+        let standby = standby.filter(|host| host.status.lease.failing_bmc != vm.status.host);
+        standby.and_then(peer_with_bmc).is_some_and(|peer| Some(peer) == vm.status.host)
+    }
+
+    fn bmc_problem_of(&self, host: &Host) -> Option<String> {
+        let id = peer_with_bmc(host).filter(|id| host.status.lease.failing_bmc == Some(*id))?;
+        let peer = self.host(id)?;
+        let name = &peer.meta.name;
+        Some(format!("it cannot read the BMC of {peer}; `host power status {name}` shows why"))
     }
 
     /// Whether `vm` fails over from a backup that the site of its `host` cannot read.
@@ -153,6 +161,12 @@ impl State {
             other => Some(format!("it is {other}")),
         }
     }
+}
+
+/// The only other host in the site of `host`, if it has a BMC.
+fn peer_with_bmc(host: &Host) -> Option<HostId> {
+    let peer = host.status.site.as_ref()?.only_peer()?;
+    peer.bmc.is_some().then_some(peer.id)
 }
 
 fn wants_failover(vm: &Vm) -> bool {

@@ -74,6 +74,7 @@ pub(crate) fn report() -> SiteReport {
             lacks_lease: true,
             unreachable: vec![host(1)],
             unready: vec![vm()],
+            failing_bmc: Some(host(1)),
         },
         takeovers: vec![(vm(), claim())],
         revoked: vec![revoked()],

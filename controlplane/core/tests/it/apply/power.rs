@@ -16,7 +16,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::power::PowerAction;
 use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
-use novacron_protocol::site::status::HostLossTolerance;
+use novacron_protocol::site::status::{HostLossTolerance, SiteHealth};
 use novacron_protocol::vm::{DataDisk, HaPolicy, VmSpec, VmState};
 use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{ByteCount, Digest, HostId, Labels, Timestamp, UserId};
@@ -155,6 +155,23 @@ fn site_status_counts_the_bmc_of_a_host_with_ha_vms() {
     assert_eq!(lab.state.site_status("a").survives_host_loss, HostLossTolerance::WithUplinkOrBmc);
     lab.apply(HostCommand::SetBmc { host: host(1), bmc: None }).unwrap();
     assert_eq!(lab.state.site_status("a").survives_host_loss, HostLossTolerance::WithUplink);
+}
+
+#[test]
+fn site_status_lists_a_failing_bmc_instead_of_counting_on_it() {
+    let mut lab = shop_with_till();
+    let voters = [VoterId::Host(host(2)), VoterId::Witness].into();
+    let status = LeaseReport { voters, ..LeaseReport::default() };
+    apply_site(&mut lab, SiteCommand::Report { host: host(1), status, events: Vec::new() });
+    let status = LeaseReport { failing_bmc: Some(host(1)), ..LeaseReport::default() };
+    apply_site(&mut lab, SiteCommand::Report { host: host(2), status, events: Vec::new() });
+    let site = lab.state.site_status("a");
+    assert_eq!(site.survives_host_loss, HostLossTolerance::WithUplink);
+    assert_eq!(site.health, SiteHealth::Degraded);
+    assert!(site.hosts[0].problem.as_ref().unwrap().contains("cannot read the BMC"), "{site:?}");
+
+    lab.apply(HostCommand::SetBmc { host: host(1), bmc: None }).unwrap();
+    assert_eq!(lab.state.site_status("a").health, SiteHealth::Healthy);
 }
 
 #[test]
