@@ -152,6 +152,8 @@ impl Transaction<'_> {
     fn emit_alert(&mut self, kind: EventKind, labels: &SeriesLabels, message: String) {
         let vm = self.alert_vm(labels).map(|vm| ResourceId::Vm(vm.meta.id));
         let host = self.alert_host(labels).map(|host| ResourceId::Host(host.meta.id));
-        self.emit(kind, vm.or(host), message);
+        let site = labels.get("site").filter(|_| labels.len() == 1);
+        let site = site.and_then(|name| self.site(name)).map(|it| ResourceId::Site(it.meta.id));
+        self.emit(kind, vm.or(host).or(site), message);
     }
 }

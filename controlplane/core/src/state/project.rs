@@ -83,12 +83,21 @@ impl State {
                 event.kind,
                 EventKind::AccessRefused | EventKind::HostDrainStopped | EventKind::OperationEnded
             );
-        let suffices = |permissions: Permissions| {
+        let suffices = |permissions: Permissions, kind: AccessKind| {
             let reads = |kind| permissions.contains(Verb::Read, kind);
             reads(AccessKind::Events) && reads(kind) && (!may_name_any_vm || reads(AccessKind::Vms))
         };
-        suffices(self.permissions(who, project))
-            || event.object.is_some_and(|object| suffices(self.site_permissions(who, object)))
+        let suffices_in_site = |object: ResourceId| {
+            let held = self.site_permissions(who, object);
+            match kind {
+                // No role in a site has `read alerts`. The alert can name any VM of the site.
+                AccessKind::Alerts => {
+                    suffices(held, AccessKind::Hosts) && suffices(held, AccessKind::Vms)
+                }
+                _ => suffices(held, kind),
+            }
+        };
+        suffices(self.permissions(who, project), kind) || event.object.is_some_and(suffices_in_site)
     }
 
     /// Checks that the quota allows storing the new or edited `vm`. `detaching` is the size of the

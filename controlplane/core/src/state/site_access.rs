@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 
 use novacron_protocol::Name;
+use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::metrics::query::SeriesLabels;
 use novacron_protocol::site::SITE_LABEL;
 
 use super::State;
@@ -69,6 +71,23 @@ impl State {
             }
         }
         held
+    }
+
+    /// Whether a role in a site lets `who` read the VM, host or site that an alert's `labels` name.
+    pub fn shows_alert_by_site(&self, who: &Principal, labels: &SeriesLabels) -> bool {
+        let reads = |kind, id| self.site_permissions(who, id).contains(Verb::Read, kind);
+        // An alert for a deleted VM or a group of VMs belongs to no site.
+        if ["vm_id", "vm", "project"].into_iter().any(|key| labels.contains_key(key)) {
+            let vm = self.alert_vm(labels);
+            return vm.is_some_and(|vm| reads(AccessKind::Vms, ResourceId::Vm(vm.meta.id)));
+        }
+        if labels.contains_key("host") {
+            let host = self.alert_host(labels);
+            return host.is_some_and(|it| reads(AccessKind::Hosts, ResourceId::Host(it.meta.id)));
+        }
+        let site = labels.get("site").and_then(|site| site.parse::<Name>().ok());
+        let held = site.and_then(|site| self.permissions_by_site(who).remove(&site));
+        held.is_some_and(|held| held.contains(Verb::Read, AccessKind::Hosts))
     }
 
     /// Returns the permissions of `who` in each site in which they have any.

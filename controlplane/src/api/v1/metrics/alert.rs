@@ -21,7 +21,8 @@ pub(crate) fn group() -> RouteGroup {
 
 /// List the firing alerts.
 ///
-/// Callers without the permission `read alerts` see only the alerts of VMs that they may read.
+/// Callers without the permission `read alerts` see only the alerts of VMs that they may read, and
+/// those of the hosts in their sites.
 #[utoipa::path(get, path = "/api/v1/alerts",
     responses((status = 200, description = "The alerts", body = AlertList)))]
 async fn list(mut ctx: RequestContext) -> ApiResult {
@@ -34,9 +35,11 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
             ctx.caller.may(state, Verb::Read, AccessKind::Vms, Some(&vm.meta.project))
         })
     };
+    let sees_by_site =
+        |alert: &Alert| state.shows_alert_by_site(&ctx.caller.principal, &alert.labels);
     let mut items: Vec<AlertView> = state
         .alerts()
-        .filter(|it| sees_all || sees_vm(&it.alert))
+        .filter(|it| sees_all || sees_vm(&it.alert) || sees_by_site(&it.alert))
         .map(|it| AlertView {
             alert: it.alert.clone(),
             silenced: state.is_silenced(&it.alert, now),

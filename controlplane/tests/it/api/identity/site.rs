@@ -1,6 +1,7 @@
 //! Tests of the permissions on sites, and of roles in one site.
 
-use novacron_controlplane_core::command::BackupCommand;
+use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::{AlertCommand, BackupCommand};
 use novacron_protocol::backup::catalog::{
     BackupConsistency, BackupDisk, BackupMetadata, BackupOutcome, BackupReport, BackupStatistics,
     DesiredBackup,
@@ -372,5 +373,43 @@ fn can_i_counts_the_roles_in_the_site_that_it_names() {
     ] {
         let answer = send(&member, &ann, &format!("GET /auth/can-i?{query}"), None).expect(200);
         assert_eq!(answer.json["allowed"], allowed, "{query}");
+    }
+}
+
+/// Fires an alert for each site of [`two_sites`], for its host and for its VM, and two of no site.
+fn fire_alerts(member: &TestMember) {
+    let alert = |summary: &str, labels: Value| {
+        let alert = json!({
+            "rule": "test", "severity": "critical", "labels": labels, "summary": summary,
+            "started_at": "2027-01-01T00:00:00Z",
+        });
+        serde_json::from_value(alert).unwrap()
+    };
+    let mut fired = vec![
+        alert("hidden", json!({ "member": "m1" })),
+        alert("hidden", json!({ "site": "near", "project": "other" })),
+    ];
+    for (site, summary) in [("near", "shown"), ("far", "hidden")] {
+        fired.push(alert(summary, json!({ "site": site })));
+        fired.push(alert(summary, json!({ "site": site, "host": site })));
+        fired.push(alert(summary, json!({ "vm_id": ids_in(member, site).1 })));
+    }
+    let rule = "test".parse().unwrap();
+    member.propose(Command::Alert(AlertCommand::Transition { rule, fired, resolved: Vec::new() }));
+}
+
+/// Counts the alerts of [`fire_alerts`] in `json` that belong to the site `near`, and the others.
+fn count_alerts(json: &Value) -> [usize; 2] {
+    ["shown", "hidden"].map(|summary| json.to_string().matches(summary).count())
+}
+
+#[test]
+fn a_role_in_a_site_sees_the_alerts_of_the_site_and_their_events() {
+    let (member, _) = two_sites();
+    let ann = site_user(&member, "ann", "operator");
+    fire_alerts(&member);
+    for line in ["GET /alerts", "GET /events?limit=1000"] {
+        let found = send(&member, &ann, line, None).expect(200).json;
+        assert_eq!(count_alerts(&found), [3, 0], "{line}: {found}");
     }
 }
