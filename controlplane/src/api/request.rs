@@ -11,7 +11,8 @@ use axum::response::Response;
 use novacron_api::{IDEMPOTENCY_KEY_HEADER, ProblemCode};
 use novacron_controlplane_core::audit::AuditEntry;
 use novacron_controlplane_core::command::RequestKey;
-use novacron_controlplane_core::resources::Kind;
+use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::resources::{Kind, ResourceId};
 use novacron_controlplane_core::scheduler::proposal;
 use novacron_controlplane_core::store::Object;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
@@ -116,6 +117,24 @@ impl RequestContext {
             .filter(|name| all || *name == self.project())
             .filter(|name| self.caller.may(state, Verb::Read, AccessKind::Vms, Some(*name)))
             .collect()
+    }
+
+    /// Returns a check of whether the caller may read a VM, by a role in its project or its site.
+    /// Unless `all` is set, only the VMs of the request's project pass.
+    pub(crate) fn vm_filter<'a>(
+        &'a self,
+        state: &'a State,
+        all: bool,
+    ) -> impl Fn(&Vm) -> bool + 'a {
+        let projects = self.vm_projects(state, all);
+        let has_sites = !state.permissions_by_site(&self.caller.principal).is_empty();
+        move |vm: &Vm| {
+            let id = ResourceId::Vm(vm.meta.id);
+            projects.contains(&vm.meta.project)
+                || (has_sites
+                    && (all || vm.meta.project == *self.project())
+                    && self.caller.may_in_site_of(state, Verb::Read, AccessKind::Vms, id))
+        }
     }
 
     /// Whether the caller may see the capacity and load of hosts.

@@ -216,7 +216,11 @@ pub(super) fn origin_of(ctx: &RequestContext, state: &State) -> QueryOrigin {
 }
 
 /// Returns all series that the caller may read.
-fn scope_with_sites(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
+pub(super) fn scope_with_sites(
+    ctx: &RequestContext,
+    state: &State,
+    all_projects: bool,
+) -> QueryScope {
     let mut scope = scope_of(ctx, state, all_projects);
     if let QueryScope::Limited { sites, .. } = &mut scope {
         let held = state.permissions_by_site(&ctx.caller.principal);
@@ -234,7 +238,7 @@ fn scope_with_sites(ctx: &RequestContext, state: &State, all_projects: bool) -> 
 }
 
 /// Returns the series that the caller may read without their roles in sites.
-pub(super) fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
+fn scope_of(ctx: &RequestContext, state: &State, all_projects: bool) -> QueryScope {
     let may_read =
         |kind: AccessKind, project: Option<&Name>| ctx.caller.may(state, Verb::Read, kind, project);
     let (hosts, members) = (may_read(AccessKind::Hosts, None), may_read(AccessKind::Metrics, None));

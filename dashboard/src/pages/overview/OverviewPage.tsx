@@ -146,7 +146,12 @@ export default function OverviewPage() {
       title="Overview"
       badge={
         query.data?.problems_total === 0 && (
-          <StateBadge tone="ok" state="No problems need attention" />
+          <StateBadge
+            tone="ok"
+            state={
+              query.data.capacity ? "No problems need attention" : "No problems that you can see"
+            }
+          />
         )
       }
       actions={

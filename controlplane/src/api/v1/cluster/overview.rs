@@ -53,8 +53,11 @@ async fn show(mut ctx: RequestContext) -> ApiResult {
 
 /// Builds the parts that need no metrics.
 fn summarise(ctx: &RequestContext, state: &State, all_projects: bool) -> Overview {
-    let projects = ctx.vm_projects(state, all_projects);
-    let vms: Vec<&Vm> = state.vms().filter(|vm| projects.contains(&vm.meta.project)).collect();
+    let is_readable = ctx.vm_filter(state, all_projects);
+    let vms: Vec<&Vm> = state.vms().filter(|vm| is_readable(vm)).collect();
+    let mut projects = ctx.vm_projects(state, all_projects);
+    // A role in a site reaches VMs of further projects.
+    projects.extend(vms.iter().map(|vm| &vm.meta.project));
     let mut problems = problems::list(ctx, state, &projects, &vms);
     let problems_total = problems.len();
     problems.truncate(LISTED_MAX);

@@ -6,9 +6,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_api::search::{VmGroup, VmSearchResult, VmSort};
-use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::vm::VmStatus;
 use novacron_protocol::{Labels, Name, VmId};
 use strum::VariantArray as _;
@@ -62,24 +60,13 @@ pub(crate) async fn search(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let state = &read.state;
     let host = find::host_id(state, host.as_deref())?;
-    let projects = ctx.vm_projects(state, all_projects);
-    let has_sites = !state.permissions_by_site(&ctx.caller.principal).is_empty();
-    let is_in_own_site = |vm: &Vm| {
-        has_sites
-            && (all_projects || vm.meta.project == *ctx.project())
-            && ctx.caller.may_in_site_of(
-                state,
-                Verb::Read,
-                AccessKind::Vms,
-                ResourceId::Vm(vm.meta.id),
-            )
-    };
+    let is_readable = ctx.vm_filter(state, all_projects);
     let id = text.trim().parse::<VmId>().ok();
 
     let (mut rows, mut keys) = (Vec::new(), BTreeSet::new());
     let mut states = BTreeMap::<VmStatus, usize>::new();
     for vm in state.vms().filter(|vm| {
-        (projects.contains(&vm.meta.project) || is_in_own_site(vm))
+        is_readable(vm)
             && (host.is_none() || vm.status.host == host)
             && (site.is_none() || state.site_of(vm) == site.as_deref())
             && labels.first_missing_in(&vm.meta.labels).is_none()

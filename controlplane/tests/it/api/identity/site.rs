@@ -1,11 +1,12 @@
 //! Tests of the permissions on sites, and of roles in one site.
 
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::{AlertCommand, BackupCommand};
+use novacron_controlplane_core::command::{AlertCommand, BackupCommand, HostCommand};
 use novacron_protocol::backup::catalog::{
     BackupConsistency, BackupDisk, BackupMetadata, BackupOutcome, BackupReport, BackupStatistics,
     DesiredBackup,
 };
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::hello::Peer;
@@ -412,4 +413,21 @@ fn a_role_in_a_site_sees_the_alerts_of_the_site_and_their_events() {
         let found = send(&member, &ann, line, None).expect(200).json;
         assert_eq!(count_alerts(&found), [3, 0], "{line}: {found}");
     }
+}
+
+#[test]
+fn the_overview_has_the_vms_and_problems_of_the_sites_of_its_user() {
+    let (member, _) = two_sites();
+    let ann = site_user(&member, "ann", "operator");
+    fire_alerts(&member);
+    let hosts = ["near", "far"].map(|site| (ids_in(&member, site).0, Connectivity::Disconnected));
+    member.propose(HostCommand::SetConnectivity { hosts: hosts.into() }.into());
+    let overview = send(&member, &ann, "GET /overview", None).expect(200).json;
+    assert_eq!(overview["vms"]["total"], 1);
+    assert_eq!(count_alerts(&overview["problems"]), [3, 0], "{overview}");
+    let problems = overview["problems"].to_string();
+    assert!(
+        problems.contains("host near is unreachable") && !problems.contains("far"),
+        "{problems}"
+    );
 }

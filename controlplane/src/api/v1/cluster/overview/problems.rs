@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use novacron_api::cluster::overview::{OverviewProblem, ProblemSubject};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::conditions::{CONDITIONS, Condition, ConditionType, Survey};
+use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::{ResourceId, ResourceKind};
 use novacron_protocol::Name;
@@ -16,7 +17,8 @@ use novacron_protocol::metrics::query::SeriesLabels;
 
 use crate::api::request::RequestContext;
 
-/// Lists the problems that the caller may see, most severe first. `vms` are those of `projects`.
+/// Lists the problems that the caller may see, most severe first. `vms` are the readable ones of
+/// `projects`.
 pub(super) fn list(
     ctx: &RequestContext,
     state: &State,
@@ -37,8 +39,12 @@ pub(super) fn list(
     }
     // Other callers get one problem for the host instead of one for each of its VMs.
     if !ctx.caller.may(state, Verb::Read, AccessKind::Hosts, None) {
-        let cut_off =
-            vms.iter().filter(|vm| state.host_of(vm).is_some_and(|host| !host.is_connected()));
+        let is_unlisted = |host: &Host| {
+            let id = ResourceId::Host(host.meta.id);
+            !host.is_connected()
+                && !ctx.caller.may_in_site_of(state, Verb::Read, AccessKind::Hosts, id)
+        };
+        let cut_off = vms.iter().filter(|vm| state.host_of(vm).is_some_and(is_unlisted));
         all.extend(cut_off.map(|vm| OverviewProblem {
             severity: AlertSeverity::Critical,
             kind: ProblemSubject::Vm,
@@ -60,6 +66,7 @@ pub(in crate::api::v1) fn visible_conditions(
     is_selected: &dyn Fn(&Name) -> bool,
 ) -> Vec<(&'static ConditionType, Vec<Condition>)> {
     let (now, projects) = (ctx.api.clock.timestamp(), state.store::<ProjectSpec>());
+    let in_sites = state.permissions_in_any_site(&ctx.caller.principal);
     let find = |kind: &'static ConditionType| {
         let may_read = |project| ctx.caller.may(state, Verb::Read, kind.access, project);
         // Checking each project once is far cheaper than checking each resource.
@@ -67,7 +74,19 @@ pub(in crate::api::v1) fn visible_conditions(
             projects.iter().map(|project| &project.meta.name).filter(|name| is_selected(name));
         let readable: BTreeSet<_> =
             names.map(Some).chain([None]).filter(|project| may_read(*project)).collect();
-        (kind, kind.find(&Survey { state, now, includes: &|project| readable.contains(&project) }))
+        let has_sites = in_sites.contains(Verb::Read, kind.access);
+        let mut found = kind.find(&Survey {
+            state,
+            now,
+            includes: &|project| {
+                readable.contains(&project) || (has_sites && project.is_none_or(is_selected))
+            },
+        });
+        let is_in_site = |id| ctx.caller.may_in_site_of(state, Verb::Read, kind.access, id);
+        found.retain(|it| {
+            readable.contains(&it.project.as_ref()) || it.object.is_some_and(is_in_site)
+        });
+        (kind, found)
     };
     CONDITIONS.iter().map(find).collect()
 }
@@ -89,14 +108,19 @@ pub(in crate::api::v1) fn other_alerts(
     is_selected: &dyn Fn(&Name) -> bool,
 ) -> Vec<OverviewProblem> {
     let now = ctx.api.clock.timestamp();
+    let in_sites = state.permissions_in_any_site(&ctx.caller.principal);
     let problems = state.alerts().map(|firing| &firing.alert).filter_map(|alert| {
         let project = state.alert_vm(&alert.labels).map(|vm| &vm.meta.project);
-        let may_read = |kind| ctx.caller.may(state, Verb::Read, kind, project);
+        let is_in_site = state.shows_alert_by_site(&ctx.caller.principal, &alert.labels);
+        let may_read = |kind| {
+            ctx.caller.may(state, Verb::Read, kind, project)
+                || (is_in_site && in_sites.contains(Verb::Read, kind))
+        };
         let is_repeated = CONDITIONS
             .iter()
             .any(|kind| kind.rule == Some(alert.rule.as_str()) && may_read(kind.access));
         let is_visible = project.map_or_else(
-            || may_read(AccessKind::Alerts),
+            || is_in_site || may_read(AccessKind::Alerts),
             |project| is_selected(project) && may_read(AccessKind::Vms),
         );
         (is_visible && !is_repeated && !state.is_silenced(alert, now)).then(|| OverviewProblem {

@@ -33,7 +33,7 @@ pub(super) async fn add(
     let mut reader = UsageReader {
         queries: &ctx.api.queries,
         origin: metrics::origin_of(ctx, state),
-        scope: metrics::scope_of(ctx, state, all_projects),
+        scope: metrics::scope_with_sites(ctx, state, all_projects),
         now: ctx.api.telemetry.now(),
         deadline: Instant::now() + TIMEOUT,
         warnings: BTreeSet::new(),
