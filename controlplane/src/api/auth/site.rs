@@ -50,6 +50,7 @@ const VM_ACTIONS: &[&str] = &[
     "resume",
     "migrate",
     "migration",
+    "explain",
     "guest",
     "console",
     "serial",

@@ -332,7 +332,9 @@ async fn explain(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
     let forecasts = ctx.api.queries.leader_forecasts().await;
-    let sees_hosts = ctx.sees_hosts(&read.state);
-    Ok(ApiResponse::ok(&explain::explain(&read.state, vm, &forecasts, limit, sees_hosts))
-        .read_from(&read))
+    let explanation = match ctx.caller.by_site {
+        Some(_) => explain::explain_in_sites(&read.state, vm, &forecasts, limit, &ctx.caller),
+        None => explain::explain(&read.state, vm, &forecasts, limit, ctx.sees_hosts(&read.state)),
+    };
+    Ok(ApiResponse::ok(&explanation).read_from(&read))
 }

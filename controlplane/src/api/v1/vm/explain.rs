@@ -3,11 +3,14 @@
 use novacron_api::vm::{HostEvaluation, PlacementExplanation, ScorePart};
 use novacron_controlplane_core::constraints::FilterReason;
 use novacron_controlplane_core::forecast::Forecasts;
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{State, scheduler};
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::{HostId, HostRef};
 
+use crate::api::auth::caller::Caller;
 use crate::api::v1::view;
 
 /// Explains the current or prospective placement of `vm`, with details for at most `limit` hosts.
@@ -20,8 +23,34 @@ pub(crate) fn explain(
     limit: usize,
     sees_hosts: bool,
 ) -> PlacementExplanation {
-    let mut described =
-        describe(state, &scheduler::explain_with(state, vm, forecasts), limit, sees_hosts);
+    describe_placement(state, vm, &scheduler::explain_with(state, vm, forecasts), limit, sees_hosts)
+}
+
+/// Like [`explain`], but leaves out the hosts of the sites in which `caller` may not read VMs.
+pub(crate) fn explain_in_sites(
+    state: &State,
+    vm: &Vm,
+    forecasts: &Forecasts,
+    limit: usize,
+    caller: &Caller,
+) -> PlacementExplanation {
+    let mut explained = scheduler::explain_with(state, vm, forecasts);
+    explained.hosts.retain(|(id, _)| {
+        caller.may_in_site_of(state, Verb::Read, AccessKind::Vms, ResourceId::Host(*id))
+    });
+    let mut described = describe_placement(state, vm, &explained, limit, false);
+    described.summary.push_str(" (counting only the hosts of your sites)");
+    described
+}
+
+fn describe_placement(
+    state: &State,
+    vm: &Vm,
+    explained: &scheduler::PlacementExplanation,
+    limit: usize,
+    sees_hosts: bool,
+) -> PlacementExplanation {
+    let mut described = describe(state, explained, limit, sees_hosts);
     let best = described.hosts.first().filter(|best| best.filter_reasons.is_empty());
     let host = state.host_of(vm).or_else(|| state.host(best?.host.id));
     described.summary.extend(host.and_then(|host| cloud_choice(state, vm, host)));

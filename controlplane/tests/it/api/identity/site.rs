@@ -120,6 +120,7 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     GET /vms/{vm}/console
     GET /vms/{vm}/exec
     POST /vms/{vm}/exec
+    GET /vms/{vm}/explain
     GET /vms/{vm}/file
     PUT /vms/{vm}/file
     GET /vms/{vm}/guest
@@ -430,4 +431,13 @@ fn the_overview_has_the_vms_and_problems_of_the_sites_of_its_user() {
         problems.contains("host near is unreachable") && !problems.contains("far"),
         "{problems}"
     );
+}
+
+#[test]
+fn a_placement_is_explained_with_only_the_hosts_of_the_sites_of_the_user() {
+    let (member, _) = two_sites();
+    let ann = site_user(&member, "ann", "viewer");
+    let explained = send(&member, &ann, "GET /vms/near/explain", None).expect(200).json;
+    assert_eq!(explained["hosts"][0]["host"]["name"], "near");
+    assert!(!explained.to_string().contains("far"), "{explained}");
 }
