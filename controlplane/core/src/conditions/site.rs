@@ -94,6 +94,9 @@ impl State {
             format!("site {} has no other host", host.site_name())
         } else if vm.spec.replicate.is_some() && vm.status.replicas.complete().is_none() {
             "it has no complete replica".to_owned()
+        } else if let Some(other) = self.replica_host_elsewhere(vm, host) {
+            // The reserve follows a replica to any site, but a standby host must be in this one.
+            format!("its replica is on {other}, outside site {}", host.site_name())
         } else if vm.spec.ha == HaPolicy::Restore && self.latest_backup(vm.meta.id).is_none() {
             "it has no complete backup".to_owned()
         } else if self.lacks_access_to_backup(vm, host) {
@@ -108,6 +111,12 @@ impl State {
             let standby = standby.filter(|it| it.status.lease.unready.contains(&vm.meta.id))?;
             format!("its standby {standby} lacks its image or replica, or cannot start VMs")
         })
+    }
+
+    /// The host of the replica of `vm`, if that is outside the site of `host` and `vm` must stay there.
+    fn replica_host_elsewhere(&self, vm: &Vm, host: &Host) -> Option<&Host> {
+        let other = self.host(vm.status.replicas.complete()?.host)?;
+        (!vm.spec.placement.across_sites && !other.is_in_site(host.site_name())).then_some(other)
     }
 
     /// Whether the standby host of `vm` would take it over on the word of a BMC.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{HostCommand, SiteCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::ByteCount;
 use novacron_protocol::host::Connectivity;
@@ -12,7 +13,9 @@ use novacron_protocol::network::{NetworkLink, NetworkSpec};
 use novacron_protocol::site::register::{
     Ballot, LeaseRecord, LeaseStatus, Proposal, RecordVersion, Voter, VoterId,
 };
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus};
 use novacron_protocol::vm::{DataDisk, HaPolicy, VmState};
+use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Digest, ImageId, Labels, Millis, ObjectId};
 
 use crate::fixture::{Fixture, host, id, image, name, new_vm, operation, vm};
@@ -97,6 +100,34 @@ fn a_replica_and_its_standby_host_are_in_the_site_of_the_vm() {
         lab.state.vm(vm(1)).unwrap().status.replicas.current().map(|it| it.host),
         Some(host(2))
     );
+}
+
+#[test]
+fn a_vm_whose_host_has_left_the_site_of_its_replica_is_unprotected() {
+    let (mut lab, mut new) = (two_shops(), new_vm(1, "till"));
+    (new.spec.ha, new.spec.replicate) = (HaPolicy::Restart, "15m".parse().ok());
+    new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+    new.spec.host_labels = Labels::from_pairs(["site=a"]).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    settle(&mut lab);
+    let status = ReplicaStatus::Receiver(Some(lab.clock()));
+    let replicas = vec![ObservedReplica { vm: vm(1), status }];
+    lab.apply(HostCommand::ObserveReplicas { host: host(2), replicas }).unwrap();
+    let voters = [VoterId::Host(host(2)), VoterId::Witness].into();
+    let status = LeaseReport { voters, ..LeaseReport::default() };
+    let report = SiteCommand::Report { host: host(1), status, events: Vec::new() };
+    lab.apply(Command::Site(report)).unwrap();
+    let cause = |lab: &Fixture| lab.state.why_unprotected(lab.state.vm(vm(1)).unwrap());
+    assert_eq!(cause(&lab), None);
+
+    let mut moved = Manifest::<HostSpec>::from(lab.state.host(host(1)).unwrap());
+    moved.spec.site = Some(name("b"));
+    lab.apply(Command::update(moved, None)).unwrap();
+    settle(&mut lab);
+    assert!(cause(&lab).unwrap().ends_with("outside site b"), "{:?}", cause(&lab));
+    assert_eq!(lab.state.site_status("b").unprotected_vms, 1);
 }
 
 #[test]
