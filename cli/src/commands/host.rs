@@ -3,6 +3,7 @@
 mod drain;
 pub(super) mod power;
 mod replace;
+mod site_move;
 
 use clap::Subcommand;
 use novacron_api::ProblemCode;
@@ -195,11 +196,14 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             &format!("the new name of {host}"),
         ),
         HostCommand::Move { host, site } => {
+            let before = resolve::find::<HostView>(client, &host)?.view;
+            let former = site_of(&before).unwrap_or(DEFAULT_SITE);
             let moved = edit_spec(client, &host, |_, spec| {
                 spec.site = Some(site.clone());
                 Ok(())
             })?;
-            report(moved, &format!("in site {site}"))
+            report(moved, &format!("in site {site}"))?;
+            site_move::note_unprotected(invocation, former, site.as_str())
         }
         HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Bmc(args) => power::set_bmc(invocation, args),
