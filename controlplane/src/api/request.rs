@@ -142,6 +142,19 @@ impl RequestContext {
         self.caller.may(state, Verb::Read, AccessKind::Hosts, None)
     }
 
+    /// Resolves the host by which a list of VMs is filtered. For a caller who may not list all hosts,
+    /// an unknown host matches no VM, because an error would tell which names exist.
+    pub(crate) fn host_filter(
+        &self,
+        state: &State,
+        text: Option<&str>,
+    ) -> Result<Option<HostId>, ApiError> {
+        match find::host_id(state, text) {
+            Err(_) if !self.sees_hosts(state) => Ok(Some(HostId::from_uuid(Uuid::nil()))),
+            found => found,
+        }
+    }
+
     /// Reads the cluster state at the consistency level that the `consistency` query parameter
     /// requests.
     pub(crate) async fn read(&mut self) -> Result<StateView, ApiError> {

@@ -97,7 +97,7 @@ async fn list(mut ctx: RequestContext) -> ApiResult {
     let query = ListQuery::take(&mut ctx.params, &format!("vms {host:?} {status:?}"))?;
     let read = ctx.read().await?;
     let state = &read.state;
-    let host = find::host_id(state, host.as_deref())?;
+    let host = ctx.host_filter(state, host.as_deref())?;
     // `vms_like` uses indexes to avoid scanning all VMs, but may return false positives. Its
     // results must therefore be filtered again.
     let mut keys: Vec<_> = host.map(VmFilter::Host).into_iter().collect();

@@ -11,7 +11,6 @@ use novacron_protocol::vm::VmStatus;
 use novacron_protocol::{Labels, Name, VmId};
 use strum::VariantArray as _;
 
-use crate::api::find;
 use crate::api::http::extract::bad_param;
 use crate::api::http::{ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
@@ -59,7 +58,7 @@ pub(crate) async fn search(mut ctx: RequestContext) -> ApiResult {
     let (limit, all_projects) = (params.limit()?, params.flag("all_projects")?);
     let read = ctx.read().await?;
     let state = &read.state;
-    let host = find::host_id(state, host.as_deref())?;
+    let host = ctx.host_filter(state, host.as_deref())?;
     let is_readable = ctx.vm_filter(state, all_projects);
     let id = text.trim().parse::<VmId>().ok();
 

@@ -212,6 +212,19 @@ fn leave_site(member: &TestMember) {
 }
 
 #[test]
+fn filter_by_host_does_not_reveal_the_hosts_of_other_sites() {
+    let (member, _) = two_sites();
+    let ann = site_user(&member, "ann", "viewer");
+    for path in ["/vms", "/vm-search"] {
+        for (host, count) in [("near", 1), ("far", 0), ("nowhere", 0)] {
+            let found = send(&member, &ann, &format!("GET {path}?host={host}"), None).expect(200);
+            assert_eq!(found.json["items"].as_array().unwrap().len(), count, "{path} {host}");
+        }
+        member.get(&format!("{path}?host=nowhere")).expect(404);
+    }
+}
+
+#[test]
 fn a_role_in_a_site_reads_the_metrics_of_its_hosts_and_vms() {
     let (member, _) = two_sites();
     let ann = site_user(&member, "ann", "viewer");
