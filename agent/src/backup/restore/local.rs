@@ -55,7 +55,11 @@ impl LocalRestore {
         check_pools(&copier.vms, vm, backup.id)?;
         let (own, saved) = (&vm.spec.disks, &backup.metadata.disks);
         let mut data = saved.iter().filter(|disk| disk.name.as_str() != ROOT_DISK);
-        if let Some(removed) = data.find(|disk| own.iter().all(|it| it.name != disk.name)) {
+        let is_attached = |name: &Name| {
+            own.iter().any(|it| it.name == *name)
+                && vm.disk_ids.is_same_disk(&backup.metadata.disk_ids, name)
+        };
+        if let Some(removed) = data.find(|disk| !is_attached(&disk.name)) {
             return Err(LocalRestoreError::RemovedDisk(removed.name.to_string()));
         }
         if has_snapshots && own.iter().any(|disk| saved.iter().all(|it| it.name != disk.name)) {

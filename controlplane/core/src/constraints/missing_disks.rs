@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use novacron_protocol::backup::catalog::BackupDisk;
+use novacron_protocol::backup::catalog::{BackupDisk, BackupMetadata};
 use novacron_protocol::storage::missing::{
     DiskRecoveryOption, DiskSource, MissingDisks, TPM_STATE, name_disks,
 };
@@ -71,19 +71,21 @@ pub(crate) fn obvious_source(state: &State, vm: &Vm) -> Option<DiskSource> {
 pub(crate) fn backup_of_missing<'a>(state: &'a State, vm: &Vm) -> Option<(&'a Backup, Vec<Name>)> {
     let backup = state.latest_backup(vm.meta.id).filter(|it| it.meta.project == vm.meta.project)?;
     let metadata = backup.status.metadata.as_ref()?;
-    // Release 0.2.0 assigned no ids. Only its size or volume shows that a disk took the name of another.
-    let is_same_disk = |saved: &&BackupDisk| {
-        let [current, earlier] = [&vm.spec.disks, &metadata.spec.disks]
-            .map(|disks| disks.iter().find(|disk| disk.name == saved.name));
-        vm.status.disk_ids.is_same_disk(&metadata.disk_ids, &saved.name)
-            && current.is_none_or(|it| {
-                it.size >= saved.size && it.volume == earlier.and_then(|it| it.volume)
-            })
-    };
-    let saved = metadata.disks.iter().filter(is_same_disk).map(|disk| &disk.name);
+    let saved = metadata.disks.iter().filter(|saved| !is_name_reused(vm, metadata, saved));
+    let saved = saved.map(|disk| &disk.name);
     let saved = saved.chain(metadata.spec.platform().tpm.then_some(&*TPM_STATE));
     let disks = Vec::from_iter(saved.filter(|name| vm.missing_disks().contains(name)).cloned());
     (!disks.is_empty()).then_some((backup, disks))
+}
+
+/// Whether another disk of `vm` has taken the name of the disk `saved` of a backup.
+pub fn is_name_reused(vm: &Vm, metadata: &BackupMetadata, saved: &BackupDisk) -> bool {
+    let [current, earlier] = [&vm.spec.disks, &metadata.spec.disks]
+        .map(|disks| disks.iter().find(|disk| disk.name == saved.name));
+    // Release 0.2.0 assigned no ids. Only its size or volume shows that a disk took the name of another.
+    !vm.status.disk_ids.is_same_disk(&metadata.disk_ids, &saved.name)
+        || current
+            .is_some_and(|it| it.size < saved.size || it.volume != earlier.and_then(|it| it.volume))
 }
 
 fn common_obstacle(state: &State, vm: &Vm) -> Option<String> {

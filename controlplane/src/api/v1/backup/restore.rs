@@ -7,6 +7,7 @@ use novacron_api::backup::{RestoreBackup, RestoreDestination};
 use novacron_api::vm::VmAccepted;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{BootTestRequest, NewVm, StartPolicy, VmCommand};
+use novacron_controlplane_core::constraints::missing_disks;
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::backup::catalog::{ROOT_DISK, USER_DATA_ATTACHMENT};
@@ -117,15 +118,20 @@ fn check_site_restore(
         return Err(beyond_site(&ctx.caller, "restore a backup as a new VM"));
     };
     let backup = ctx.find::<BackupSpec>(state)?;
-    let attached = state.vm(backup.spec.origin.vm).map_or(&[][..], |vm| vm.spec.disks.as_slice());
+    // The command is rejected without either of them.
+    let (Some(vm), Some(metadata)) = (state.vm(backup.spec.origin.vm), &backup.status.metadata)
+    else {
+        return Ok(());
+    };
     // A detached disk has become a volume of the project, and a restore would bring its data back.
-    let mut saved = backup.status.metadata.iter().flat_map(|it| &it.disks).map(|it| &it.name);
-    let detached = saved.find(|&name| {
-        name.as_str() != ROOT_DISK
-            && (disks.is_empty() || disks.contains(name))
-            && attached.iter().all(|it| it.name != *name)
+    let mut chosen =
+        metadata.disks.iter().filter(|it| disks.is_empty() || disks.contains(&it.name));
+    let detached = chosen.find(|saved| {
+        let has_name = saved.name.as_str() == ROOT_DISK
+            || vm.spec.disks.iter().any(|it| it.name == saved.name);
+        !has_name || missing_disks::is_name_reused(vm, metadata, saved)
     });
-    let Some(name) = detached else { return Ok(()) };
+    let Some(name) = detached.map(|disk| &disk.name) else { return Ok(()) };
     Err(beyond_site(&ctx.caller, &format!("restore disk {name}, which the VM no longer has"))
         .hint("name the other disks in the request"))
 }

@@ -341,6 +341,26 @@ fn the_operator_of_a_site_backs_up_its_vms_and_restores_them_in_place() {
 }
 
 #[test]
+fn the_operator_of_a_site_cannot_restore_over_a_disk_that_reuses_a_name() {
+    let (member, _) = two_sites();
+    let ann = site_user(&member, "ann", "operator");
+    let location = json!({ "kind": "s3", "url": "http://s3.example/main" });
+    let secrets = json!({ "access_key_id": "id", "secret_access_key": "key" });
+    let repository = json!({ "location": location, "secrets": secrets, "default": true });
+    member.post("/repositories", manifest("main", &repository)).expect(201);
+    let accepted = member.post("/vms/near/backups", json!({})).expect(202).json;
+    let backup = complete_backup(&member, &accepted, &["data"]);
+
+    let mut spec = member.get("/vms/near").expect(200).json["spec"].take();
+    spec["disks"] = json!([{ "name": "data", "size": 1 << 30 }]);
+    member.call("PUT", "/vms/near/spec", Some(spec)).expect(202);
+    let body = Some(json!({ "to": { "type": "in-place" } }));
+    let refused = send(&member, &ann, &format!("POST {backup}/restore"), body).expect(403);
+    let detail = refused.problem().detail;
+    assert!(detail.contains("disk data, which the VM no longer has"), "{detail}");
+}
+
+#[test]
 fn the_operator_of_a_site_edits_a_vm_but_attaches_and_places_nothing() {
     let (member, image) = two_sites();
     let (ann, bob) = (site_user(&member, "ann", "operator"), site_user(&member, "bob", "viewer"));
