@@ -20,7 +20,7 @@ use novacron_protocol::storage::replica::{
 };
 
 pub(crate) use sender::{ReplicationJob, ReplicationJobs, Replicator, SenderStatuses};
-pub(crate) use store::{ReplicaSource, ReplicaStore, ReplicaTimes};
+pub(crate) use store::{ReplicaSource, ReplicaStore, ReplicaTimes, StoredReplica};
 
 /// Returns the status of each disk replica that this host must send or store. A replica on
 /// unmounted storage may still be intact, so it is left out instead of being reported as missing.
@@ -34,9 +34,15 @@ pub(crate) fn observed(
             ReplicationSide::Sender { .. } | ReplicationSide::PeerSender { .. } => {
                 sent.get(&replica.vm).cloned().unwrap_or(ReplicaStatus::Sender(String::new()))
             }
-            ReplicationSide::Receiver { .. }
-            | ReplicationSide::PeerReceiver { .. }
-            | ReplicationSide::Retain(_) => ReplicaStatus::Receiver(*stored.get(&replica.vm)?),
+            ReplicationSide::Receiver { .. } => match stored.get(&replica.vm)?.clone() {
+                Some(StoredReplica { at, disks: Some(disks) }) => {
+                    ReplicaStatus::Stored { at, disks }
+                }
+                other => ReplicaStatus::Receiver(other.map(|it| it.at)),
+            },
+            ReplicationSide::PeerReceiver { .. } | ReplicationSide::Retain(_) => {
+                ReplicaStatus::Receiver(stored.get(&replica.vm)?.as_ref().map(|it| it.at))
+            }
         };
         Some(ObservedReplica { vm: replica.vm, status })
     });

@@ -15,13 +15,14 @@ use novacron_daemon::{Clock, clock};
 use novacron_hde::delta::BaseSignature;
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
 use novacron_protocol::limits::REPLICA_ERROR_LEN_MAX;
-use novacron_protocol::storage::missing::DiskIds;
-use novacron_protocol::storage::replica::{ReplicaFile, ReplicaStatus, ReplicaVersion};
+use novacron_protocol::storage::replica::{
+    ReplicaFile, ReplicaStatus, ReplicaVersion, ReplicatedDisks,
+};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ByteCount, ClusterId, HostId, ObjectId, Timestamp, VmId};
+use novacron_protocol::{ByteCount, ClusterId, HostId, ObjectId, OperationId, Timestamp, VmId};
 use novacron_transport::{Endpoint, Session};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
@@ -38,6 +39,8 @@ use crate::storage::copy::{DiskCopier, FileStamp};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplicationJob {
     pub(crate) vm: Arc<DesiredVm>,
+    /// The latest restore that was requested on this host since the agent started.
+    pub(crate) local_restore: Option<OperationId>,
     pub(crate) to: HostId,
     pub(crate) address: SocketAddr,
     /// The cluster of host `to`, if it is a peer.
@@ -119,15 +122,15 @@ impl Replicator {
     pub(crate) async fn run(mut self) {
         self.abort_stale_copies().await;
         let mut schedule = ReplicationSchedule::default();
-        let mut replica_hosts: BTreeMap<VmId, (HostId, u64, DiskIds)> = BTreeMap::new();
+        let mut replica_hosts: BTreeMap<VmId, (HostId, u64, ReplicatedDisks)> = BTreeMap::new();
         loop {
             let (now, jobs) = (clock::since_boot(), self.jobs_rx.borrow_and_update().clone());
             let wanted = jobs.iter().filter_map(|(vm, job)| Some((*vm, job.interval()?))).collect();
             schedule.handle_wanted(now, &wanted);
             replica_hosts.retain(|vm, _| jobs.contains_key(vm));
             for (vm, job) in &jobs {
-                // A VM cannot fail over until its replica has every disk.
-                let current = (job.to, job.request, job.vm.disk_ids.clone());
+                // A VM cannot fail over until its replica is a copy of its current disks.
+                let current = (job.to, job.request, job.disks(job.local_restore));
                 if replica_hosts
                     .insert(*vm, current.clone())
                     .is_some_and(|before| before != current)
@@ -244,7 +247,10 @@ impl Replicator {
         let is_requested = job.request != 0
             && self.statuses.borrow().get(&vm) != Some(&ReplicaStatus::Synced(job.request));
         let interval = job.interval().unwrap_or_default();
-        let (age, parent) = request_state(&session, &job.vm).await?;
+        let vms = self.copier.vms.clone();
+        let local_restore = blocking::run(move || vms.latest_local_restore(vm)).await;
+        let disks = job.disks(local_restore.map_err(failed)?);
+        let (age, parent) = request_state(&session, &job.vm, &disks).await?;
         // If this agent process has not replicated the VM yet, the receiving host may still have a
         // recent replica, from before an agent restart or a migration. If so, skip this transfer.
         if let Some(age) = age.filter(|age| *age < interval && !is_requested)
@@ -259,8 +265,8 @@ impl Replicator {
         {
             self.copied.remove(&vm);
             let version = ReplicaVersion { point: copied.point, parent };
-            self.publish(&session, &job.vm, self.clock.timestamp(), copied.files.clone(), version)
-                .await?;
+            let at = self.clock.timestamp();
+            self.publish(&session, &job.vm, at, copied.files.clone(), (version, disks)).await?;
             self.copied.insert(vm, copied);
             return Ok(Duration::ZERO);
         }
@@ -281,8 +287,14 @@ impl Replicator {
                 send(&session, vm, file, incremental && file.role.is_disk(), path).await?;
         }
         let files: Vec<ReplicaFile> = files.into_iter().map(|(file, _)| file).collect();
-        self.publish(&session, &job.vm, at, files.clone(), ReplicaVersion { point, parent })
-            .await?;
+        self.publish(
+            &session,
+            &job.vm,
+            at,
+            files.clone(),
+            (ReplicaVersion { point, parent }, disks),
+        )
+        .await?;
         tracing::info!(%vm, to = %job.to, incremental, sent_bytes, "replicated VM disks");
         self.copied.insert(vm, LastReplica { to: job.to, point, file_stamps, files });
         Ok(Duration::from(self.clock.timestamp() - at))
@@ -300,7 +312,7 @@ impl Replicator {
         vm: &DesiredVm,
         at: Timestamp,
         files: Vec<ReplicaFile>,
-        version: ReplicaVersion,
+        (version, disks): (ReplicaVersion, ReplicatedDisks),
     ) -> Result<(), ReplicationError> {
         let request = CallRequest::CommitReplica {
             vm: vm.id,
@@ -308,6 +320,7 @@ impl Replicator {
             files,
             version,
             disk_ids: vm.disk_ids.clone(),
+            disks,
         };
         let response = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
         expect_done(response.map_err(failed)?.0)
@@ -317,6 +330,10 @@ impl Replicator {
 impl ReplicationJob {
     /// The `request` for the last copy before this host shuts down.
     pub(crate) const AT_SHUTDOWN: u64 = u64::MAX;
+
+    fn disks(&self, local_restore: Option<OperationId>) -> ReplicatedDisks {
+        ReplicatedDisks { local_restore, ..self.vm.replicated_disks() }
+    }
 
     fn interval(&self) -> Option<Duration> {
         self.vm.spec.replicate.map(|interval| interval.0.into())
@@ -340,10 +357,12 @@ impl Drop for CopyCleanup {
 async fn request_state(
     session: &Session,
     vm: &DesiredVm,
+    current: &ReplicatedDisks,
 ) -> Result<(Option<Duration>, Option<ObjectId>), ReplicationError> {
     let began = clock::since_boot();
+    let request = CallRequest::Replica { vm: vm.id, current: current.clone() };
     loop {
-        let result = session.call(TrafficClass::Bulk, &CallRequest::Replica { vm: vm.id }).await;
+        let result = session.call(TrafficClass::Bulk, &request).await;
         match result.map_err(failed)?.0 {
             // A replica of other disks is outdated, however recent it is.
             CallResponse::Replica { disk_ids, .. } if disk_ids != vm.disk_ids => {

@@ -35,7 +35,7 @@ use novacron_protocol::encoding::record;
 use novacron_protocol::limits::REPLICA_FILES_MAX;
 use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::replica::{
-    ReplicaFile, ReplicaFileRole, ReplicaVersion, ReplicationSide,
+    ReplicaFile, ReplicaFileRole, ReplicaVersion, ReplicatedDisks, ReplicationSide,
 };
 use novacron_protocol::storage::trash::{TrashKind, TrashPart, derived_id};
 use novacron_protocol::vm::{DiskOrigin, TargetState};
@@ -64,9 +64,16 @@ pub(crate) struct ReplicaStore {
     timestamps: Arc<watch::Sender<ReplicaTimes>>,
 }
 
-/// The timestamp of each VM's replica, or `None` if it has no complete one. VMs on unmounted
-/// storage are omitted.
-pub(crate) type ReplicaTimes = BTreeMap<VmId, Option<Timestamp>>;
+/// Each VM's replica, or `None` if it has no complete one. VMs on unmounted storage are omitted.
+pub(crate) type ReplicaTimes = BTreeMap<VmId, Option<StoredReplica>>;
+
+/// A complete replica on this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StoredReplica {
+    pub(crate) at: Timestamp,
+    /// `None` for a replica of release 0.2.0.
+    pub(crate) disks: Option<ReplicatedDisks>,
+}
 
 /// A host that sends a replica. A peer cluster chooses the ids of its hosts, so an id alone does not
 /// identify one.
@@ -113,6 +120,7 @@ struct ReplicaManifest {
     /// of its file name.
     files: Vec<(ReplicaFile, u64)>,
     disk_ids: DiskIds,
+    disks: Option<ReplicatedDisks>,
 }
 
 /// Exclusive access to one VM's replica files.
@@ -333,7 +341,7 @@ impl ReplicaStore {
         mut call: IncomingCall,
     ) -> Result<(), SessionError> {
         let mut request = call.request().clone();
-        let (CallRequest::Replica { vm }
+        let (CallRequest::Replica { vm, .. }
         | CallRequest::ReplicaBase { vm, .. }
         | CallRequest::ReplicaFile { vm, .. }
         | CallRequest::CommitReplica { vm, .. }) = request
@@ -390,12 +398,17 @@ impl ReplicaStore {
                 };
                 tokio::join!(written, fed).0.map(|()| CallResponse::Done)
             }
-            CallRequest::CommitReplica { at, files, version, disk_ids, .. } => {
-                blocking::run(move || store.publish(vm, at, &files, (version, disk_ids)))
-                    .await
-                    .map(|()| CallResponse::Done)
+            CallRequest::CommitReplica { at, files, version, disk_ids, disks, .. } => {
+                blocking::run(move || {
+                    store.publish(vm, at, &files, (version, disk_ids, Some(disks)))
+                })
+                .await
+                .map(|()| CallResponse::Done)
             }
-            _ => blocking::run(move || store.begin(vm)).await,
+            CallRequest::Replica { current, .. } => {
+                blocking::run(move || store.begin(vm, &current)).await
+            }
+            _ => Err(StorageError::Refused("not a replication request".to_owned())),
         };
         drop(lock);
         if !self.state.lock().needs(vm) {
@@ -452,8 +465,9 @@ impl ReplicaStore {
 
     /// Prepares to receive a new version of the VM's disk replica. Files from an earlier, aborted
     /// transfer are kept so that their data need not be sent again. The response holds the age of
-    /// the version stored so far.
-    fn begin(&self, vm: VmId) -> StorageResult<CallResponse> {
+    /// the version stored so far, if that is a copy of the `current` disks.
+    fn begin(&self, vm: VmId, current: &ReplicatedDisks) -> StorageResult<CallResponse> {
+        self.record_gap(vm, current)?;
         for dir in self.files.replica_dirs(vm) {
             for prefix in [DRAFT, NEW] {
                 for (path, name) in named(&dir, prefix) {
@@ -468,12 +482,28 @@ impl ReplicaStore {
             .filter(|manifest| is_complete(&self.files, vm, manifest) == Ok(true));
         // A replica that cannot be patched is replaced as a whole.
         let point = manifest.as_ref().map(|it| it.point).filter(|_| self.apply_patches(vm).is_ok());
-        let age = manifest.as_ref().and_then(|manifest| manifest.age(self.clock.timestamp()));
+        let same = manifest.as_ref().filter(|it| it.disks.as_ref() == Some(current));
+        let age = same.and_then(|manifest| manifest.age(self.clock.timestamp()));
         Ok(CallResponse::Replica {
             age,
             point,
             disk_ids: manifest.map(|it| it.disk_ids).unwrap_or_default(),
         })
+    }
+
+    /// Durably records what the replica lacks of the `current` disks. This host's desired state does
+    /// not tell of a local restore, or of an edit while the host is cut off from the control plane.
+    fn record_gap(&self, vm: VmId, current: &ReplicatedDisks) -> StorageResult<()> {
+        let Some(mut manifest) = self.manifest(vm)? else { return Ok(()) };
+        let Some(disks) = &mut manifest.disks else { return Ok(()) };
+        let gap = disks.gap_to(current);
+        if std::mem::replace(&mut disks.known_gap, gap) != gap {
+            self.write_manifest(vm, &manifest).map_err(disk)?;
+            let mut state = self.state.lock();
+            state.manifests.insert(vm, manifest);
+            self.notify(&state);
+        }
+        Ok(())
     }
 
     fn sign(
@@ -535,11 +565,13 @@ impl ReplicaStore {
         vm: VmId,
         at: Timestamp,
         files: &[ReplicaFile],
-        (ReplicaVersion { point, parent }, disk_ids): (ReplicaVersion, DiskIds),
+        (version, disk_ids, disks): (ReplicaVersion, DiskIds, Option<ReplicatedDisks>),
     ) -> StorageResult<()> {
+        let ReplicaVersion { point, parent } = version;
         let unique: BTreeSet<&ReplicaFile> = files.iter().collect();
         if files.is_empty()
             || files.len().max(disk_ids.0.len()) > REPLICA_FILES_MAX
+            || disks.as_ref().is_some_and(|it| it.hashes.len() > REPLICA_FILES_MAX)
             || unique.len() < files.len()
         {
             return Err(StorageError::Refused("invalid list of replica files".to_owned()));
@@ -576,6 +608,7 @@ impl ReplicaStore {
             point,
             files: numbers,
             disk_ids,
+            disks,
         };
         self.write_manifest(vm, &manifest).map_err(disk)?;
         let mut state = self.state.lock();
@@ -637,7 +670,7 @@ impl StoreState {
             self.manifests
                 .get(vm)
                 .filter(|_| !self.incomplete.contains(vm) || self.retaining.contains_key(vm))
-                .map(|manifest| manifest.at)
+                .map(|it| StoredReplica { at: it.at, disks: it.disks.clone() })
         };
         self.loaded.iter().map(|vm| (*vm, at(vm))).collect()
     }
@@ -696,7 +729,14 @@ fn read(files: &VmFiles, vm: VmId) -> StorageResult<Option<ReplicaManifest>> {
         Ok(bytes) => Ok(record::decode(MANIFEST_FORMAT, &bytes).ok().or_else(|| {
             // Release 0.2.0 wrote format 1.
             let (at, received_at, point, files) = record::decode(1, &bytes).ok()?;
-            Some(ReplicaManifest { at, received_at, point, files, disk_ids: DiskIds::default() })
+            Some(ReplicaManifest {
+                at,
+                received_at,
+                point,
+                files,
+                disk_ids: DiskIds::default(),
+                disks: None,
+            })
         })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => {

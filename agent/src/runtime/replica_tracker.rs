@@ -83,7 +83,7 @@ impl ReplicationTracker {
 }
 
 /// Builds the disk replication job for `replica`. Returns `None` unless this host is the sender,
-/// has the VM and has finished creating its disks.
+/// has the VM and has finished creating or changing its disks.
 fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
     let (vm, state) = core.vm(replica.vm)?;
     let (to, address, cluster, request) = match replica.side {
@@ -96,8 +96,9 @@ fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob
         }
         _ => return None,
     };
-    core.may_replicate(vm.id).then(|| ReplicationJob {
+    (core.may_replicate(vm.id) && !core.awaits_disk_change(vm.id)).then(|| ReplicationJob {
         vm: vm.clone(),
+        local_restore: core.local_restore(vm.id).map(|restore| restore.id),
         to,
         address,
         cluster,

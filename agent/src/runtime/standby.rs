@@ -64,7 +64,14 @@ impl StandbyStock {
         let replicas = self.replicas_rx.borrow_and_update();
         let has_disks = |vm: &DesiredVm| match vm.failover.as_ref().map(|plan| &plan.disks) {
             Some(FailoverDisks::Replica) => {
-                present.is_none() || replicas.get(&vm.id).is_some_and(Option::is_some)
+                let stored = replicas.get(&vm.id).and_then(Option::as_ref);
+                present.is_none()
+                    || stored.is_some_and(|stored| {
+                        stored
+                            .disks
+                            .as_ref()
+                            .is_none_or(|it| it.suits_standby(&vm.replicated_disks()))
+                    })
             }
             Some(FailoverDisks::Backup(restore)) => set
                 .repositories

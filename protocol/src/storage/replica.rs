@@ -3,15 +3,20 @@
 //! The control plane tells one host to send the replica and another to store it. Their agents
 //! transfer the data directly ([`wire::call`](crate::wire::call)) and report the result.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::storage::missing::DiskIds;
 use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
-use crate::{ByteCount, ClusterId, HostId, Millis, Name, ObjectId, Timestamp, VmId};
+use crate::vm::VmSpec;
+use crate::{
+    ByteCount, ClusterId, Digest, HostId, Millis, Name, ObjectId, OperationId, Timestamp, VmId,
+};
 
 /// Interval between two replications of a VM's disks, written like `15m`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, derive_more::Display)]
@@ -59,6 +64,66 @@ pub enum ReplicaStatus {
     /// The last replication succeeded, and began after the agent had received this `request` of
     /// [`ReplicationSide::PeerSender`].
     Synced(u64),
+    /// Like `Receiver`, for a complete replica that is known to be a copy of `disks`.
+    Stored { at: Timestamp, disks: ReplicatedDisks },
+}
+
+/// Identifies the disks that a replica is a copy of, or that a VM has now.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+pub struct ReplicatedDisks {
+    /// A hash of each disk's name, pool and id. A report on all replicas of a host must stay small.
+    pub hashes: BTreeSet<u64>,
+    /// See [`DesiredVm::rollbacks`](crate::wire::desired::DesiredVm::rollbacks).
+    pub rollbacks: u32,
+    /// The latest restore that was requested on the VM's host, which alone knows of it.
+    pub local_restore: Option<OperationId>,
+    /// What a replica lacks according to the VM's host.
+    pub known_gap: Option<ReplicaGap>,
+}
+
+/// Why a VM cannot fail over to a complete replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(derive_more::Display)]
+pub enum ReplicaGap {
+    #[display("its replica lacks a disk that was attached or moved")]
+    MissingDisk,
+    #[display("its replica is older than a restore or revert of its disks")]
+    Rollback,
+}
+
+impl ReplicatedDisks {
+    /// Describes the disks of a VM.
+    pub fn new(spec: &VmSpec, ids: &DiskIds, rollbacks: u32) -> Self {
+        let hash = |name: &str, pool: Option<&Name>, id: Option<&OperationId>| {
+            let (pool, id) = (pool.map_or("", Name::as_str), id.map(ToString::to_string));
+            let text = format!("{name} {pool} {}", id.unwrap_or_default());
+            let digest = Digest::of(text.as_bytes());
+            u64::from_le_bytes(std::array::from_fn(|at| digest.0[at]))
+        };
+        let data = spec
+            .disks
+            .iter()
+            .map(|it| hash(it.name.as_str(), it.pool.as_ref(), ids.0.get(&it.name)));
+        let hashes = data.chain([hash("", spec.root.pool.as_ref(), None)]).collect();
+        Self { hashes, rollbacks, ..Self::default() }
+    }
+
+    /// Returns what keeps a replica of these disks from taking the place of the `current` ones.
+    pub fn gap_to(&self, current: &Self) -> Option<ReplicaGap> {
+        let is_rolled_back = self.known_gap == Some(ReplicaGap::Rollback)
+            || self.rollbacks < current.rollbacks
+            || current.local_restore.is_some_and(|id| self.local_restore != Some(id));
+        if is_rolled_back {
+            return Some(ReplicaGap::Rollback);
+        }
+        (!current.hashes.is_subset(&self.hashes)).then_some(ReplicaGap::MissingDisk)
+    }
+
+    /// Whether a standby host may start a VM from a replica of these disks. The spec that it knows
+    /// may be old, so a further disk in the replica may be one that the VM needs.
+    pub fn suits_standby(&self, known: &Self) -> bool {
+        self.known_gap.or(self.gap_to(known)).is_none() && self.hashes == known.hashes
+    }
 }
 
 /// Identifies the content of a replica after and before an update.
@@ -102,3 +167,46 @@ impl FromStr for ReplicationInterval {
 }
 
 serde_as_text!(ReplicationInterval);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::VcpuCount;
+    use crate::vm::DataDisk;
+
+    fn id(n: u128) -> OperationId {
+        OperationId::from_uuid(uuid::Uuid::from_u128(n))
+    }
+
+    /// Describes a VM whose data disk, if any, has this id and pool.
+    fn disks(data: Option<(u128, Option<&str>)>) -> ReplicatedDisks {
+        let mut spec = VmSpec::new(VcpuCount(1), ByteCount::mib(64), None);
+        let mut ids = DiskIds::default();
+        if let Some((n, pool)) = data {
+            let mut disk = DataDisk::new("data".parse().unwrap(), ByteCount::mib(8));
+            disk.pool = pool.map(|pool| pool.parse().unwrap());
+            ids.0.insert(disk.name.clone(), id(n));
+            spec.disks.push(disk);
+        }
+        ReplicatedDisks::new(&spec, &ids, 0)
+    }
+
+    #[test]
+    fn replica_must_have_every_disk_and_follow_every_rollback() {
+        let replica = disks(Some((1, None)));
+        assert!(replica.suits_standby(&replica));
+        for (current, gap) in [
+            (disks(None), None),
+            (disks(Some((2, None))), Some(ReplicaGap::MissingDisk)),
+            (disks(Some((1, Some("fast")))), Some(ReplicaGap::MissingDisk)),
+            (ReplicatedDisks { rollbacks: 1, ..replica.clone() }, Some(ReplicaGap::Rollback)),
+            (
+                ReplicatedDisks { local_restore: Some(id(3)), ..replica.clone() },
+                Some(ReplicaGap::Rollback),
+            ),
+        ] {
+            assert_eq!(replica.gap_to(&current), gap, "{current:?}");
+            assert!(!replica.suits_standby(&current), "{current:?}");
+        }
+    }
+}

@@ -187,6 +187,11 @@ fn check_replicas(replicas: &[ObservedReplica]) -> Result<(), FromAgentError> {
     if !replicas.is_sorted_by(|a, b| a.vm < b.vm) {
         return Err(FromAgentError::Unsorted);
     }
+    for replica in replicas {
+        if let ReplicaStatus::Stored { disks, .. } = &replica.status {
+            check_count("disks", disks.hashes.len(), crate::limits::REPLICA_FILES_MAX)?;
+        }
+    }
     let long = replicas.iter().find_map(|replica| match &replica.status {
         ReplicaStatus::Sender(text) if text.len() > REPLICA_ERROR_LEN_MAX => Some(text.len()),
         _ => None,

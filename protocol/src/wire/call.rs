@@ -21,7 +21,7 @@ use crate::power::{BmcAccess, HostPower, PowerAction};
 use crate::schedule::RunReport;
 use crate::storage::export::ExportFile;
 use crate::storage::missing::DiskIds;
-use crate::storage::replica::{ReplicaFile, ReplicaVersion};
+use crate::storage::replica::{ReplicaFile, ReplicaVersion, ReplicatedDisks};
 use crate::storage::volume::VolumeRequest;
 use crate::vm::guest_access::{GuestRequest, GuestResponse};
 use crate::vm::unmanaged::UnmanagedDomain;
@@ -121,7 +121,8 @@ pub enum CallRequest {
     /// Asks a member how many bytes of a Raft snapshot it already has, to resume the transfer.
     SnapshotOffset { digest: Digest },
     /// Asks the host that stores a VM's disk replica how long ago the replica was last updated.
-    Replica { vm: VmId },
+    /// Also tells it the VM's `current` disks, so that it starts no VM from a replica of others.
+    Replica { vm: VmId, current: ReplicatedDisks },
     /// Asks the host that stores a disk replica for the block hashes of its copy of `file`. The
     /// caller then sends only changed data. `len` is the current size of the caller's file.
     ReplicaBase { vm: VmId, file: ReplicaFile, is_patch: bool, len: ByteCount },
@@ -138,6 +139,7 @@ pub enum CallRequest {
         files: Vec<ReplicaFile>,
         version: ReplicaVersion,
         disk_ids: DiskIds,
+        disks: ReplicatedDisks,
     },
     /// Subscribes to the number of bytes that the destination hypervisor has read from multifd
     /// channel `number`. The stream format is that of [`Self::MemoryConsumed`].
@@ -258,7 +260,7 @@ pub enum CallResponse {
     /// Number of Raft snapshot bytes that the member already has.
     SnapshotOffset { len: u64 },
     /// Time since the last completed update of the VM's disk replica; `None` if there is no
-    /// complete replica. `point` identifies its content, if it can be patched.
+    /// complete replica of the current disks. `point` identifies its content, if it can be patched.
     Replica { age: Option<Millis>, point: Option<crate::ObjectId>, disk_ids: DiskIds },
     /// The result of a command or file access in a guest.
     GuestAccess(GuestResponse),

@@ -23,7 +23,7 @@ use crate::storage::disk_move::{DiskMove, DiskMoveOutcome};
 use crate::storage::image::{ImageBoot, ImageFile};
 use crate::storage::missing::DiskIds;
 use crate::storage::pool::DesiredPool;
-use crate::storage::replica::{DesiredReplica, ReplicationSide};
+use crate::storage::replica::{DesiredReplica, ReplicatedDisks, ReplicationSide};
 use crate::vm::{
     DiskOrigin, DiskRetention, HaPolicy, HardwareVersion, Nic, OnDisconnect, OneShotAction,
     PlatformPin, StopMode, TargetState, VmSpec, VmState,
@@ -138,6 +138,11 @@ impl DesiredVm {
     /// Iterates over the images that the VM needs: its boot image and its CD images.
     pub fn images(&self) -> impl Iterator<Item = &ImageBoot> {
         self.boot.iter().chain(&self.media)
+    }
+
+    /// Describes the disks that the VM's replica must be a copy of.
+    pub fn replicated_disks(&self) -> ReplicatedDisks {
+        ReplicatedDisks::new(&self.spec, &self.disk_ids, self.rollbacks)
     }
 
     /// Returns the image file that backs the root disk, if the VM has a root disk.

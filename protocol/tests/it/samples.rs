@@ -472,6 +472,8 @@ samples!(replica_status: ReplicaStatus {
     "receiver": ReplicaStatus::Receiver(_) => ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
     "sender": ReplicaStatus::Sender(_) => ReplicaStatus::Sender("no room".to_owned()),
     "synced": ReplicaStatus::Synced(_) => ReplicaStatus::Synced(9),
+    "stored": ReplicaStatus::Stored { at: _, disks: _ } =>
+        ReplicaStatus::Stored { at: Timestamp(1_700_000_000_000), disks: Default::default() },
 });
 
 samples!(replica_file_role: ReplicaFileRole {
@@ -612,7 +614,7 @@ samples!(request: CallRequest {
     "store-root-keys": CallRequest::StoreRootKeys(_) => CallRequest::StoreRootKeys(vec![SymmetricKey([7; 32])]),
     "snapshot-offset": CallRequest::SnapshotOffset { digest: _ } => CallRequest::SnapshotOffset { digest: digest() },
     "memory-consumed": CallRequest::MemoryConsumed { vm: _, attempt: _ } => CallRequest::MemoryConsumed { vm: vm(), attempt: 3 },
-    "replica": CallRequest::Replica { vm: _ } => CallRequest::Replica { vm: vm() },
+    "replica": CallRequest::Replica { vm: _, current: _ } => CallRequest::Replica { vm: vm(), current: Default::default() },
     "replica-base": CallRequest::ReplicaBase { vm: _, file: _, is_patch: _, len: _ } =>
         CallRequest::ReplicaBase { vm: vm(), file: replica_file(), is_patch: true, len: ByteCount::gib(1) },
     "replica-file": CallRequest::ReplicaFile { vm: _, file: _, is_patch: _, len: _, digest: _ } =>
@@ -623,11 +625,12 @@ samples!(request: CallRequest {
             len: ByteCount::gib(1),
             digest: digest(),
         },
-    "commit-replica": CallRequest::CommitReplica { vm: _, at: _, files: _, version: _, disk_ids: _ } => CallRequest::CommitReplica {
+    "commit-replica": CallRequest::CommitReplica { vm: _, at: _, files: _, version: _, disk_ids: _, disks: _ } => CallRequest::CommitReplica {
         vm: vm(),
         at: Timestamp(1_700_000_000_000),
         files: vec![replica_file()],
         disk_ids: Default::default(),
+        disks: Default::default(),
         version: novacron_protocol::storage::replica::ReplicaVersion {
             point: novacron_protocol::ObjectId::from_uuid(vm().as_uuid()),
             parent: None,

@@ -20,6 +20,12 @@ impl HostReconciler {
         })
     }
 
+    /// Whether a revert or a live update of `vm` has yet to finish. A replica that was taken now
+    /// would pass for a copy of the disks after that change.
+    pub fn awaits_disk_change(&self, vm: VmId) -> bool {
+        self.vms.get(&vm).is_some_and(|entry| entry.reconciler.awaits_disk_change())
+    }
+
     /// Like [`Self::may_replicate`], but the disks must also be known to be current. No receiver
     /// would refuse a backup of stale disks, and it would count as the VM's latest.
     pub fn may_back_up(&self, vm: VmId) -> bool {

@@ -64,6 +64,14 @@ impl VmReconciler {
         (is_new && at_rest && may_run && self.owns_disks()).then(|| action.clone())
     }
 
+    /// Whether the desired state describes disks that an unfinished action has yet to bring about.
+    pub(crate) fn awaits_disk_change(&self) -> bool {
+        self.desired.action.as_ref().is_some_and(|action| {
+            action.number > self.counts.actions_finished
+                && matches!(action.kind, OneShotKind::Revert(_) | OneShotKind::LiveUpdate { .. })
+        })
+    }
+
     /// Returns the number of the last finished action. A new or deleted snapshot counts only after
     /// a poll, because the same report tells a queued restore whether the VM has snapshots to lose.
     pub(super) fn reported_actions(&self) -> u32 {

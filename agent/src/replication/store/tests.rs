@@ -1,7 +1,7 @@
 //! Tests of disk replicas: receiving, committing and removing them, and using them in a failover.
 
 use novacron_hde::delta::BaseSignature;
-use novacron_protocol::storage::replica::DesiredReplica;
+use novacron_protocol::storage::replica::{DesiredReplica, ReplicaGap};
 use novacron_protocol::vm::DataDisk;
 use uuid::Uuid;
 
@@ -11,9 +11,12 @@ use crate::testing::{desired_vm, vm_files};
 
 /// The host that runs the VM.
 const HOST: ReplicaSource = ReplicaSource::Local(HostId::from_uuid(Uuid::from_u128(1)));
-const WHOLE: (ReplicaVersion, DiskIds) = (
+const DISKS: ReplicatedDisks =
+    ReplicatedDisks { hashes: BTreeSet::new(), rollbacks: 0, local_restore: None, known_gap: None };
+const WHOLE: (ReplicaVersion, DiskIds, Option<ReplicatedDisks>) = (
     ReplicaVersion { point: ObjectId::from_uuid(Uuid::from_u128(1)), parent: None },
     DiskIds(BTreeMap::new()),
+    Some(DISKS),
 );
 
 /// A replica store fixture for a VM with two disks.
@@ -46,7 +49,8 @@ impl StoreFixture {
     }
 
     fn timestamp(&self, store: &ReplicaStore) -> Option<Timestamp> {
-        *store.watch().borrow().get(&self.vm.id).expect("the manifest was loaded")
+        let stored = store.watch().borrow().get(&self.vm.id).cloned();
+        stored.expect("the manifest was loaded").map(|it| it.at)
     }
 
     /// Simulates a failover, in which the replicated files become the VM's disks.
@@ -114,7 +118,7 @@ fn replica_is_replaced_atomically_across_restarts() {
     // even though a later transfer commits an update of disk `b`.
     store = fixture.store();
     assert_eq!(fixture.timestamp(&store), Some(Timestamp(1)));
-    store.begin(vm).unwrap();
+    store.begin(vm, &DISKS).unwrap();
     fixture.send(&store, "b", "third").unwrap();
     store.publish(vm, Timestamp(3), &both, WHOLE).unwrap();
     assert_eq!(fixture.timestamp(&store), Some(Timestamp(3)));
@@ -149,7 +153,7 @@ fn replica_is_not_reported_until_mounted() {
     fs::rename(&dir, &away).unwrap();
     let after = store();
     assert_eq!(after.watch().borrow().len(), 0);
-    assert!(matches!(after.begin(fixture.vm.id), Err(StorageError::Unavailable(_))));
+    assert!(matches!(after.begin(fixture.vm.id, &DISKS), Err(StorageError::Unavailable(_))));
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&away, &dir).unwrap();
     after.load_pending();
@@ -164,11 +168,14 @@ fn replica_with_missing_file_must_be_resent() {
         fixture.send(&store, name, "copied").unwrap();
     }
     store.publish(vm, Timestamp(1), &both, WHOLE).unwrap();
-    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: Some(_), .. })));
+    assert!(matches!(store.begin(vm, &DISKS), Ok(CallResponse::Replica { age: Some(_), .. })));
     fs::remove_file(fixture.files().replica_dirs(vm)[0].join(numbered(1, &role("b")))).unwrap();
     let refused = store.publish(vm, Timestamp(2), &both, WHOLE).unwrap_err().to_string();
     assert!(refused.ends_with("is missing"), "{refused}");
-    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: None, point: None, .. })));
+    assert!(matches!(
+        store.begin(vm, &DISKS),
+        Ok(CallResponse::Replica { age: None, point: None, .. })
+    ));
     fixture.send(&store, "b", "copied").unwrap();
     store.publish(vm, Timestamp(3), &both, WHOLE).unwrap();
 }
@@ -181,6 +188,7 @@ fn replica_from_the_future_has_no_age() {
         point: WHOLE.0.point,
         files: Vec::new(),
         disk_ids: WHOLE.1,
+        disks: None,
     };
     assert_eq!(manifest.age(Timestamp(4)), None);
     assert_eq!(manifest.age(Timestamp(7)), Some(Millis(2)));
@@ -309,6 +317,20 @@ fn disks_that_are_newer_than_the_replica_are_missing_even_if_they_reuse_a_name()
 }
 
 #[test]
+fn replica_from_before_a_local_restore_is_due_and_unusable_until_it_is_replaced() {
+    let fixture = StoreFixture::new();
+    let (store, vm) = (store_both_disks(&fixture), fixture.vm.id);
+    let local_restore = Some(novacron_protocol::OperationId::from_uuid(Uuid::max()));
+    let current = ReplicatedDisks { local_restore, ..DISKS };
+    assert!(matches!(store.begin(vm, &current), Ok(CallResponse::Replica { age: None, .. })));
+    let disks = || fixture.store().manifest(vm).unwrap().unwrap().disks.unwrap();
+    assert_eq!(disks().gap_to(&DISKS), Some(ReplicaGap::Rollback));
+
+    store.publish(vm, Timestamp(2), &[role("a")], (WHOLE.0, WHOLE.1, Some(current))).unwrap();
+    assert!(disks().suits_standby(&DISKS));
+}
+
+#[test]
 fn replica_of_release_0_2_is_promoted() {
     let fixture = StoreFixture::new();
     let new = store_both_disks(&fixture).manifest(fixture.vm.id).unwrap().unwrap();
@@ -336,7 +358,7 @@ fn retained_replica_is_reported_until_its_last_disk_is_in_the_trash() {
     fs::remove_file(fixture.files().replica_dirs(vm)[0].join(numbered(1, &role("a")))).unwrap();
     let store = fixture.store();
     store.state.lock().retaining.insert(vm, None);
-    assert_eq!(store.state.lock().timestamps()[&vm], Some(Timestamp(1)));
+    assert_eq!(store.state.lock().timestamps()[&vm].as_ref().map(|it| it.at), Some(Timestamp(1)));
     store.retain_pending();
     assert_eq!(kept_disks(&fixture), ["b"]);
     assert_eq!(fixture.timestamp(&store), None);
@@ -364,7 +386,7 @@ fn committed_patches_reach_all_disks_before_a_failover() {
     receive(true, "write -P 2 0 64k");
     let point = ObjectId::from_uuid(Uuid::from_u128(2));
     let publish = |parent| {
-        store.publish(vm, Timestamp(2), &both, (ReplicaVersion { point, parent }, WHOLE.1))
+        store.publish(vm, Timestamp(2), &both, (ReplicaVersion { point, parent }, WHOLE.1, WHOLE.2))
     };
     let refused = publish(Some(ObjectId::from_uuid(Uuid::nil()))).unwrap_err().to_string();
     assert!(refused.contains("another version"), "{refused}");
@@ -373,7 +395,7 @@ fn committed_patches_reach_all_disks_before_a_failover() {
         .unwrap();
     publish(Some(WHOLE.0.point)).unwrap_err();
     let store = fixture.store();
-    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { point: None, .. })));
+    assert!(matches!(store.begin(vm, &DISKS), Ok(CallResponse::Replica { point: None, .. })));
     fixture.promote(&store).expect_err("the disks are from different times");
     drop(lock);
     fixture.promote(&store).unwrap();

@@ -141,6 +141,12 @@ impl VmFiles {
         Ok(vm.rollbacks ^ random.map_or(0, u32::from_le_bytes))
     }
 
+    /// Returns the id of the latest restore of `vm` that was requested on this host and succeeded.
+    pub(crate) fn latest_local_restore(&self, vm: VmId) -> io::Result<Option<OperationId>> {
+        let id = files::optional(fs::read(self.of(vm).join(LOCAL_LATEST)))?;
+        Ok(id.and_then(|id| uuid::Uuid::from_slice(&id).ok()).map(OperationId::from_uuid))
+    }
+
     /// Returns the id of the VM's latest committed restore.
     pub(crate) fn committed_restore(&self, vm: VmId) -> io::Result<Option<OperationId>> {
         Ok(self.read_restore(vm)?.map(|record| record.id))

@@ -97,6 +97,8 @@ impl State {
         } else if let Some(other) = self.replica_host_elsewhere(vm, host) {
             // The reserve follows a replica to any site, but a standby host must be in this one.
             format!("its replica is on {other}, outside site {}", host.site_name())
+        } else if let Some(gap) = vm.replica_gap() {
+            gap.to_string()
         } else if vm.spec.ha == HaPolicy::Restore && self.latest_backup(vm.meta.id).is_none() {
             "it has no complete backup".to_owned()
         } else if self.lacks_access_to_backup(vm, host) {

@@ -146,6 +146,14 @@ impl State {
                 }
             });
         };
+        let gap = vm.replica_gap();
+        if let Some((host, gap)) = own.filter(is_lost).zip(gap) {
+            return Some(format!(
+                "{host} is {}, and the VM waits for it because {gap}; `novacron host confirm-down \
+                 {} --all` uses the replica anyway",
+                host.status.connectivity, host.meta.name
+            ));
+        }
         match (own.filter(is_lost), replicas.complete()) {
             (Some(host), None) => Some(format!(
                 "{host} is {} and has the only copy of the VM's disks; `novacron host \
@@ -158,7 +166,9 @@ impl State {
                 "the initial transfer to the new replica host {} is in progress",
                 name(current.host)
             )),
-            _ => None,
+            _ => {
+                gap.map(|_| "the VM's disks have changed, and the next transfer is due".to_owned())
+            }
         }
     }
 }

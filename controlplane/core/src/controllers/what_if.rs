@@ -121,7 +121,8 @@ impl WhatIf {
         } else if !state.may_fail_over(host.meta.id, vm) {
             "it is migrating".to_owned()
         } else if vm.is_only_on(host) {
-            "it has no complete replica".to_owned()
+            vm.replica_gap()
+                .map_or_else(|| "it has no complete replica".to_owned(), |gap| gap.to_string())
         } else if state.has_only_copy(host, vm) {
             "it has no complete backup".to_owned()
         } else if let Some(replica) = replica {

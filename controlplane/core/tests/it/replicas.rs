@@ -203,6 +203,46 @@ fn failover_without_a_replica_needs_confirmation() {
     );
 }
 
+/// Reports that host 2 has a replica of the disks that the VM has now.
+fn report_current_replica(lab: &mut Fixture) {
+    let disks = lab.state.desired_set(host(1)).unwrap().vms[0].replicated_disks();
+    let status = ReplicaStatus::Stored { at: NOON, disks };
+    let replicas = vec![ObservedReplica { vm: vm(1), status }];
+    lab.apply(HostCommand::ObserveReplicas { host: host(2), replicas }).unwrap();
+}
+
+#[test]
+fn failover_waits_for_a_replica_of_the_current_disks() {
+    let attach: fn(&mut Fixture) = |lab| {
+        let mut spec = db(&lab.state).spec.clone();
+        spec.disks.push(DataDisk::new("more".parse().unwrap(), ByteCount::mib(8)));
+        lab.edit(1, spec, 800).unwrap();
+    };
+    let revert: fn(&mut Fixture) = |lab| {
+        lab.act(1, VmAction::Revert("before".parse().unwrap()), 800).unwrap();
+    };
+    for (change, cause) in [(attach, "lacks a disk"), (revert, "older than a restore or revert")] {
+        for (is_synced, scope, expected) in [
+            (false, FailoverScope::Protected, host(1)),
+            (false, FailoverScope::All, host(2)),
+            (true, FailoverScope::Protected, host(2)),
+        ] {
+            let (mut lab, mut fleet) = lab(2);
+            report_current_replica(&mut lab);
+            change(&mut lab);
+            lab.report(1, VmState::Running, "").unwrap();
+            if is_synced {
+                report_current_replica(&mut lab);
+            }
+            let why = lab.state.why_unprotected(db(&lab.state)).unwrap_or_default();
+            assert_eq!(why.contains(cause), !is_synced, "{why}");
+            lose(&mut lab, host(1), scope);
+            settle(&mut lab, &mut fleet, at(2));
+            assert_eq!(db(&lab.state).status.host, Some(expected), "{cause}");
+        }
+    }
+}
+
 #[test]
 fn failover_is_skipped_if_the_replica_was_lost_meanwhile() {
     let (mut lab, _) = lab(2);

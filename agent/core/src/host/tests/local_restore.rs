@@ -1,4 +1,4 @@
-//! Tests of restores that a person on site requests.
+//! Tests of restores that a person on site requests, and of other replacements of disks.
 
 use novacron_protocol::OperationId;
 use novacron_protocol::migration::MigrationRole;
@@ -64,5 +64,24 @@ fn new_desired_set_waits_for_a_local_restore() {
         assert_eq!(tasks(&mut host), []);
         host.handle_observed(MS * 100, &[DomainInfo::new(vm_id(1), DomainState::Off)]);
         assert_eq!(tasks(&mut host), [(vm_id(1), step)]);
+    }
+}
+
+#[test]
+fn replication_waits_for_an_action_that_changes_the_disks() {
+    for (kind, waits) in [
+        (OneShotKind::Revert("before".parse().unwrap()), true),
+        (OneShotKind::LiveUpdate { complete: true }, true),
+        (OneShotKind::Reset, false),
+    ] {
+        let mut host = host_with(desired_vm(1), DomainState::On);
+        let action = Some(OneShotAction { number: 1, kind });
+        let next = DesiredVm { action, revision: Generation(2), ..desired_vm(1) };
+        host.handle_desired(MS, set(2, vec![next])).unwrap();
+        while host.generation() != Generation(2) {
+            actions(&mut host);
+            host.handle_persisted(MS);
+        }
+        assert_eq!(host.awaits_disk_change(vm_id(1)), waits);
     }
 }

@@ -76,7 +76,10 @@ impl Transaction<'_> {
         let before = self.vm(id).map(|vm| vm.status.replicas.clone()).unwrap_or_default();
         self.change_replicas(id, |replicas| match status {
             ReplicaStatus::Sender(error) => replicas.last_error.clone_from(error),
-            ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at),
+            ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at, None),
+            ReplicaStatus::Stored { at, disks } => {
+                replicas.handle_stored(host, Some(*at), Some(disks));
+            }
             ReplicaStatus::Synced(_) => {}
         });
         // A restored state cannot tell whether the newer replica has the data of the one that it

@@ -10,7 +10,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use novacron_protocol::storage::replica::{DesiredReplica, ReplicaStatus, ReplicationSide};
+use novacron_protocol::storage::replica::{
+    DesiredReplica, ReplicaGap, ReplicaStatus, ReplicatedDisks, ReplicationSide,
+};
 use novacron_protocol::{ByteCount, HostId, Name, Timestamp, UtcTime};
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +46,9 @@ pub struct Replica {
     /// The replica holds the VM's disk contents as of this time. `None` until the initial sync
     /// completes.
     pub at: Option<Timestamp>,
+    /// The disks that the replica is a copy of. Release 0.2.0 did not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disks: Option<Box<ReplicatedDisks>>,
     /// Disk space reserved for the replica outside of named storage pools.
     pub disk: ByteCount,
     /// Disk space reserved for the replica by storage pool.
@@ -77,7 +82,8 @@ impl ReplicaSet {
     /// Makes `replica` the destination of the VM's future disk updates.
     pub(crate) fn direct_to(&mut self, mut replica: Replica) {
         let known = self.all.iter().position(|known| known.host == replica.host);
-        replica.at = known.and_then(|at| self.all.remove(at).at);
+        (replica.at, replica.disks) =
+            known.map(|at| self.all.remove(at)).map_or((None, None), |it| (it.at, it.disks));
         self.all.push(replica);
         self.last_error.clear();
         self.remove_useless();
@@ -85,9 +91,14 @@ impl ReplicaSet {
 
     /// Records the sync time that `host` reports for its disk replica, and drops replicas that are
     /// no longer needed.
-    pub(crate) fn handle_stored(&mut self, host: HostId, at: Option<Timestamp>) {
+    pub(crate) fn handle_stored(
+        &mut self,
+        host: HostId,
+        at: Option<Timestamp>,
+        disks: Option<&ReplicatedDisks>,
+    ) {
         if let Some(replica) = self.all.iter_mut().find(|replica| replica.host == host) {
-            replica.at = at;
+            (replica.at, replica.disks) = (at, disks.cloned().map(Box::new));
         }
         // Once the newest disk replica has finished its initial sync, drop all older replicas.
         // Until then, a failover may need an older replica, so keep it unless its host reports that
@@ -127,7 +138,7 @@ impl ReplicaSet {
 impl Replica {
     /// Creates a replica that is not synced yet and reserves the disk space in `usage`.
     pub(crate) fn new(host: HostId, address: SocketAddr, usage: ResourceUsage) -> Self {
-        Self { host, address, at: None, disk: usage.disk, pools: usage.pools }
+        Self { host, address, at: None, disks: None, disk: usage.disk, pools: usage.pools }
     }
 
     /// Whether the reserved space still suffices for the disks of `vm`.
@@ -164,12 +175,19 @@ impl Vm {
     /// Whether the VM must not fail over, because the failed host `lost` has the only copy of its
     /// disks.
     ///
-    /// Returns true if the VM uses disk replication but has no fully synced replica, unless an
-    /// operator has accepted the loss of that host's data.
+    /// Returns true if the VM uses disk replication but has no complete replica of its current
+    /// disks, unless an operator has accepted the loss of that host's data.
     pub(crate) fn is_only_on(&self, lost: &Host) -> bool {
         self.spec.replicate.is_some()
-            && self.status.replicas.complete().is_none()
+            && (self.status.replicas.complete().is_none() || self.replica_gap().is_some())
             && !lost.status.given_up
+    }
+
+    /// Returns what keeps the VM from failing over to its complete replica, if it has one.
+    pub(crate) fn replica_gap(&self) -> Option<ReplicaGap> {
+        let status = &self.status;
+        let disks = status.replicas.complete()?.disks.as_ref()?;
+        disks.gap_to(&ReplicatedDisks::new(&self.spec, &status.disk_ids, status.rollbacks))
     }
 
     /// Whether the disk replica status reported by `host` differs from the recorded status.
@@ -177,6 +195,10 @@ impl Vm {
         match report {
             ReplicaStatus::Receiver(at) => {
                 self.status.replicas.on(host).is_some_and(|known| known.at != *at)
+            }
+            ReplicaStatus::Stored { at, disks } => {
+                let known = self.status.replicas.on(host);
+                known.is_some_and(|it| it.at != Some(*at) || it.disks.as_deref() != Some(disks))
             }
             ReplicaStatus::Synced(_) => false,
             ReplicaStatus::Sender(last_error) => {
