@@ -615,6 +615,7 @@ impl HostReconciler {
         outcomes: &BTreeMap<VmId, MigrationOutcome>,
     ) {
         let desired = self.follow_takeovers();
+        self.report_double_runs(&desired);
         for (id, entry) in &mut self.vms {
             if !contains_vm(&desired, *id) {
                 entry.reconciler.handle_unlisted();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use novacron_protocol::power::BmcAccess;
 use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
-use novacron_protocol::vm::{DiskOrigin, OnDisconnect, StopMode, TargetState};
+use novacron_protocol::vm::{DiskOrigin, DiskRetention, OnDisconnect, StopMode, TargetState};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::wire::site::{EventNumber, SiteEventKind, SiteMessage, SiteReport};
 use novacron_protocol::{Generation, HostId, Timestamp, VmId};
@@ -234,33 +234,47 @@ impl HostReconciler {
         if set.generation == self.desired.generation {
             set.local_changes = self.desired.local_changes + 1;
         }
-        let mut ran_twice = Vec::new();
         for vm in set.vms.iter().filter(|vm| takeovers.contains_key(&vm.id)) {
-            let before = self.vm(vm.id).filter(|(before, _)| before.target != TargetState::Absent);
-            let is_by_hand =
-                takeovers[&vm.id].takeover.is_some_and(|(_, it)| it != TakeoverCause::Vote);
-            match (before, vm.target) {
-                (Some((_, phase)), TargetState::Absent) if phase.is_up() && is_by_hand => {
-                    ran_twice.push(vm);
-                }
-                (None, _) => self.start_sequence.extend([vm]),
-                _ => {}
+            if self.vm(vm.id).is_none_or(|(before, _)| before.target == TargetState::Absent) {
+                self.start_sequence.extend([vm]);
             }
         }
-        for vm in ran_twice {
-            let message = format!(
-                "VM {} was taken over by hand while it was still running here; this copy is forced \
-                 off, and its disks are kept in the trash",
-                vm.name
-            );
-            self.site.record_event(
-                self.poller.now(),
-                SiteEventKind::RanTwice,
-                Some(vm.id),
-                &message,
-            );
-        }
         Arc::new(set)
+    }
+
+    /// Records an event for each guest that still runs here although, by `next`, another host has
+    /// taken it over. The news may come from that host or from the control plane.
+    pub(super) fn report_double_runs(&mut self, next: &DesiredSet) {
+        for vm in next.vms.iter().filter(|vm| vm.target == TargetState::Absent) {
+            let Some(entry) = self.vms.get(&vm.id) else { continue };
+            let (before, phase) = (entry.reconciler.desired(), entry.reconciler.state());
+            let is_lost = before.target != TargetState::Absent && before.epoch < vm.epoch;
+            let is_by_hand = match self.site.takeovers().get(&vm.id).and_then(|it| it.takeover) {
+                Some((_, cause)) => cause != TakeoverCause::Vote,
+                // The control plane does not name the cause. Before a vote, the lease ends or the
+                // storage fences the guest.
+                None => {
+                    vm.retention == DiskRetention::All
+                        && !entry.reconciler.is_held()
+                        && !self.desired.is_fenced_by_storage(before)
+                }
+            };
+            if is_lost && is_by_hand && phase.is_up() {
+                self.record_double_run(
+                    vm,
+                    "was taken over by hand while it was still running here",
+                );
+            }
+        }
+    }
+
+    /// Records that this host sets its running copy of `vm` aside. `finding` follows the VM's name.
+    pub(super) fn record_double_run(&mut self, vm: &DesiredVm, finding: &str) {
+        let message = format!(
+            "VM {} {finding}; this copy is forced off, and its disks are kept in the trash",
+            vm.name
+        );
+        self.site.record_event(self.poller.now(), SiteEventKind::RanTwice, Some(vm.id), &message);
     }
 
     /// Holds off each VM that is past its deadline for running without a lease or without the

@@ -1,5 +1,6 @@
 //! Example-based and property tests of the host reconciler.
 
+mod double_run;
 mod drift;
 mod local_restore;
 mod scheduled;

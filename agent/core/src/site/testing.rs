@@ -13,7 +13,7 @@ use novacron_protocol::{HostId, Millis, Timestamp};
 use super::{SiteMember, SiteOptions, SiteState};
 use crate::vm::testing::vm_id;
 
-pub(super) fn host(number: u128) -> HostId {
+pub(crate) fn host(number: u128) -> HostId {
     HostId::from_uuid(vm_id(number).as_uuid())
 }
 
