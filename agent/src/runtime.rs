@@ -175,6 +175,10 @@ pub async fn run_with(
     let files = VmFiles::open(&data_dir, vms_dir.clone())
         .map_err(|error| io(&vms_dir, error))?
         .with_topology(config.topology().map_err(|error| RunError::Config(error.to_string()))?);
+    let epochs = files
+        .resident_epochs()
+        .inspect_err(|error| tracing::warn!(%error, "cannot read the epochs of this host's VMs"))
+        .unwrap_or_default();
     files.dirs().configure(&found.desired.pools);
     files.trash().handle_desired(&found.desired);
     let trash = files.trash().clone();
@@ -278,6 +282,7 @@ pub async fn run_with(
     };
     let mut core = HostReconciler::new(clock::since_boot(), found, options);
     core.await_desired_set(clock::since_boot());
+    core.handle_resident_epochs(epochs);
     // The lease file lists the VMs to kill if this host's lease expires. Rebuild that list from the
     // agent's saved state. The previous agent process may have exited between saving its state and
     // updating the list.

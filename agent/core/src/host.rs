@@ -36,12 +36,14 @@ mod poll;
 mod scheduled;
 mod shutdown;
 mod start_order;
+mod strays;
 mod takeover;
 mod ups;
 
 use poll::HypervisorPoller;
 use shutdown::HostShutdown;
 use start_order::StartSequence;
+use strays::StrayDomains;
 
 /// I/O that the [`HostReconciler`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,6 +92,7 @@ pub struct HostReconciler {
     site_version: Option<u64>,
     /// The VMs of other hosts whose images and replicas this host has.
     stocked: BTreeSet<VmId>,
+    strays: StrayDomains,
     /// Send time of the latest heartbeat that the leader acknowledged; initially the start time.
     last_contact: Duration,
     /// Earliest time at which a VM must stop unless the lease is renewed.
@@ -159,6 +162,7 @@ impl HostReconciler {
             site_report: SiteReport::default(),
             site_version: None,
             stocked: BTreeSet::new(),
+            strays: StrayDomains::default(),
             last_contact: now,
             lease_ends: None,
             hold_until: None,
@@ -296,6 +300,7 @@ impl HostReconciler {
                 entry.reconciler.handle_outcome_journaled(outcome);
             }
         }
+        self.review_strays();
         self.changed();
     }
 
@@ -313,6 +318,8 @@ impl HostReconciler {
             entry.reconciler.handle_domain_details(domain);
             entry.reconciler.handle_seen(now, domain.map(|domain| domain.state));
         }
+        self.note_strays(domains);
+        self.review_strays();
         self.changed();
     }
 
@@ -479,7 +486,9 @@ impl HostReconciler {
     /// Returns the observed state of all VMs, or `None` before the first successful hypervisor
     /// poll.
     pub fn report(&self) -> Option<HostReport> {
-        let vms = self.vms.values().map(|entry| ObservedVm {
+        // The revision of a stray copy is another host's, and could be mistaken for one of this host.
+        let listed = self.vms.iter().filter(|(vm, _)| !self.strays.removals.contains_key(*vm));
+        let vms = listed.map(|(_, entry)| ObservedVm {
             restore: entry.restore.clone(),
             ..entry.reconciler.observed()
         });
@@ -495,9 +504,12 @@ impl HostReconciler {
     /// Returns the VMs assigned to this host, and the last known state of each.
     ///
     /// Returns `None` before the first successful hypervisor poll, and while newer assignments are
-    /// being written to the journal.
+    /// being written to the journal or a stray domain is being removed.
     pub fn resync_state(&self) -> Option<(&DesiredSet, Vec<VmState>)> {
-        if !self.poller.has_succeeded() || self.incoming.is_some() {
+        if !self.poller.has_succeeded()
+            || self.incoming.is_some()
+            || !self.strays.removals.is_empty()
+        {
             return None;
         }
         let state = |vm: &DesiredVm| {
@@ -619,6 +631,7 @@ impl HostReconciler {
         for (id, entry) in &mut self.vms {
             if !contains_vm(&desired, *id) {
                 entry.reconciler.handle_unlisted();
+                self.strays.last_stale_poll = self.poller.newest();
             }
         }
         self.overrides.retain(|vm, local_override| override_applies(&desired, *vm, local_override));
@@ -636,6 +649,7 @@ impl HostReconciler {
             match self.vms.get_mut(&vm.id) {
                 Some(entry) => entry.reconciler.handle_desired(vm),
                 None => {
+                    self.strays.forget(vm.id);
                     let last_task_poll = self.poller.newest();
                     let mut reconciler = VmReconciler::new(vm, counts, outcome);
                     if self.shutdown.is_some() {

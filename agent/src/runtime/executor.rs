@@ -141,6 +141,9 @@ impl Executor {
                         // files were created.
                         vms.release_detached(&desired)?;
                         vms.make_new_disks(&desired)?;
+                        if let Err(error) = vms.record_epoch(&desired) {
+                            tracing::warn!(%vm, %error, "cannot record the VM's epoch");
+                        }
                     }
                     hypervisor.define(&spec)?;
                     if matches!(desired.origin, DiskOrigin::Trash(..))

@@ -224,13 +224,16 @@ impl HostReconciler {
         dropped.map_or(Ok(()), |(vm, _)| Err(DesiredRejection::UnawareOfTakeover(vm)))
     }
 
-    /// Returns the desired set after the takeovers that are in the journal.
+    /// Returns the desired set after the takeovers that are in the journal, with the removals of
+    /// stray domains.
     pub(super) fn follow_takeovers(&mut self) -> Arc<DesiredSet> {
         let (assigned, takeovers) = (&self.assigned, self.site.takeovers());
-        if takeovers.is_empty() && assigned.standby.is_empty() && self.desired.local_changes == 0 {
+        let is_unchanged = takeovers.is_empty() && self.strays.removals.is_empty();
+        if is_unchanged && assigned.standby.is_empty() && self.desired.local_changes == 0 {
             return Arc::clone(assigned);
         }
         let mut set = takeover::apply(assigned, self.site.host(), takeovers);
+        self.strays.add_removals(&mut set);
         if set.generation == self.desired.generation {
             set.local_changes = self.desired.local_changes + 1;
         }

@@ -87,7 +87,7 @@ fn with_disks(mut vm: DesiredVm, has_disks: bool) -> DesiredVm {
 }
 
 /// Turns a VM that another host has taken over into the order to keep its disks in the trash.
-fn set_aside(mut vm: DesiredVm) -> DesiredVm {
+pub(super) fn set_aside(mut vm: DesiredVm) -> DesiredVm {
     (vm.target, vm.stop_mode) = (TargetState::Absent, StopMode::Force);
     (vm.retention, vm.trash) = (DiskRetention::All, None);
     (vm.origin, vm.disks_created, vm.restore, vm.failover) = (DiskOrigin::Image, false, None, None);

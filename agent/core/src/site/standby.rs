@@ -8,6 +8,7 @@ use novacron_protocol::site::lease::{renewal_interval, voter_timeout};
 use novacron_protocol::site::register::{
     LeaseRecord, LeaseStatus, Ownership, TakeoverCause, Voter,
 };
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::site::DesiredSite;
 use novacron_protocol::{Generation, HostId, Name, VmId};
 
@@ -73,6 +74,21 @@ impl SiteMember {
         let claims = record.map(|record| self.claims(now, record, cause)).unwrap_or_default();
         self.merge(claims.clone());
         Ok(claims.into_iter().map(|(vm, _)| vm).collect())
+    }
+
+    /// Records again that this host has taken the standby VM `vm` over in `epoch`, after the journal
+    /// was lost.
+    pub(crate) fn recover_takeover(&mut self, now: Duration, vm: &DesiredVm, epoch: u64) {
+        let Some(plan) = &vm.failover else { return };
+        // The former host may have taken the VM back from the earlier installation.
+        self.handle_unverified_vms(now);
+        // The cause is lost. Unlike a vote, this one does not assume that the former host knows.
+        let takeover = Some((self.timestamp(now), TakeoverCause::Operator));
+        let (host, standby, released_at) = (self.options.host, plan.partner, plan.released_at);
+        self.merge([(
+            vm.id,
+            Ownership { epoch, host, standby, has_disks: true, takeover, released_at },
+        )]);
     }
 
     /// Raises the peers' fences to those of the desired set. Generations grow across a restore.

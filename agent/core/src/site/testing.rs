@@ -22,7 +22,7 @@ pub(super) fn at(seconds: u64) -> Duration {
 }
 
 /// Returns a site without other hosts, as its voter sees it.
-pub(super) fn empty_site() -> DesiredSite {
+pub(crate) fn empty_site() -> DesiredSite {
     DesiredSite {
         name: "shop".to_owned(),
         timers: FailoverTimers::default(),

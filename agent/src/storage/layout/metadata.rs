@@ -2,10 +2,11 @@
 //!
 //! - the backing images, storage pools and data disks that the VM uses
 //! - whether a clone or incoming migration is unfinished, and whether the VM migrated away
+//! - the epoch in which this host last defined the VM
 //! - the revision at which the guest was saved for a host shutdown
 //! - a digest of the domain XML, used to detect changes made outside NovaCron
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -24,6 +25,7 @@ pub(super) const POOLS: &str = "pools";
 const DATA_DISKS: &str = "disks";
 const DEPARTED: &str = "departed";
 const ARRIVING: &str = "arriving";
+const EPOCH: &str = "epoch";
 const SAVED: &str = "saved";
 const DEFINITION: &str = "definition";
 const DEFINITION_FORMAT: u16 = 2;
@@ -155,6 +157,30 @@ impl VmFiles {
     /// owner saves a digest of the domain definition.
     pub(super) fn was_resident(&self, vm: VmId) -> bool {
         self.of(vm).join(DEFINITION).exists()
+    }
+
+    /// Records the epoch of a VM that has a standby host. If the journal is lost, only this record
+    /// shows that the host has taken the VM over.
+    pub(crate) fn record_epoch(&self, vm: &DesiredVm) -> io::Result<()> {
+        let (path, text) = (self.of(vm.id).join(EPOCH), vm.epoch.to_string());
+        if vm.failover.is_none() || read_or_empty(&path).is_ok_and(|recorded| recorded == text) {
+            return Ok(());
+        }
+        files::replace(&path, text.as_bytes(), files::Fsync::Yes)
+    }
+
+    /// Lists the VMs whose files date from a time when they belonged to this host, each with its
+    /// recorded epoch. That is 0 if the record is missing or damaged.
+    pub(crate) fn resident_epochs(&self) -> io::Result<BTreeMap<VmId, u64>> {
+        let mut epochs = BTreeMap::new();
+        for entry in fs::read_dir(self.dirs.default_dir())? {
+            let Ok(vm) = entry?.file_name().to_string_lossy().parse::<VmId>() else { continue };
+            let recorded = fs::read_to_string(self.of(vm).join(EPOCH)).ok();
+            if recorded.is_some() || self.was_resident(vm) {
+                epochs.insert(vm, recorded.and_then(|text| text.parse().ok()).unwrap_or(0));
+            }
+        }
+        Ok(epochs)
     }
 
     /// Returns the saved digest of the VM's domain definition, or `None` if it is missing or

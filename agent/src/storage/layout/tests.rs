@@ -363,3 +363,24 @@ fn shared_disks_survive_every_host_and_go_only_with_the_deleted_vm() {
     assert_eq!(host.volumes().scan(Some(&name)), Ok(false));
     assert!(host.volumes().watch().borrow().is_empty(), "only the manager reports all volumes");
 }
+
+#[test]
+fn epoch_is_kept_as_long_as_the_files_of_the_vm() {
+    use novacron_protocol::wire::site::{FailoverDisks, FailoverPlan};
+
+    let dir = tempfile::tempdir().unwrap();
+    let vms = vm_files(dir.path());
+    let plan = FailoverPlan {
+        partner: novacron_protocol::HostId::from_uuid(uuid::Uuid::nil()),
+        disks: FailoverDisks::Replica,
+        is_armed: true,
+        released_at: Default::default(),
+    };
+    let vm = DesiredVm { epoch: 7, failover: Some(plan.into()), ..desired_vm(1) };
+    vms.add_bases(&vm).unwrap();
+    assert!(vms.resident_epochs().unwrap().is_empty(), "the VM has not been defined");
+    vms.record_epoch(&vm).unwrap();
+    assert_eq!(Vec::from_iter(vms.resident_epochs().unwrap()), [(vm.id, 7)]);
+    vms.remove(vm.id).unwrap();
+    assert!(vms.resident_epochs().unwrap().is_empty());
+}

@@ -1,10 +1,10 @@
 //! Tests of a host that has a copy of a VM which belongs to another host.
 
 use novacron_protocol::vm::DiskRetention;
-use novacron_protocol::wire::site::SiteEventKind;
+use novacron_protocol::wire::site::{FailoverDisks, FailoverPlan, SiteEventKind};
 
 use super::*;
-use crate::site::testing::host as host_id;
+use crate::site::testing::{empty_site, host as host_id};
 
 /// Completes all journal writes and polls, which find VM 1 in `state`. Returns the tasks that begin.
 fn settle(host: &mut HostReconciler, state: DomainState) -> Vec<VmTask> {
@@ -49,5 +49,61 @@ fn takeover_of_a_running_guest_is_reported_if_the_control_plane_tells_of_it() {
         host.handle_desired(MS, set(2, vec![leftover])).unwrap();
         settle(&mut host, state);
         assert_eq!(double_runs(&host), events, "epoch {epoch}, {state:?}");
+    }
+}
+
+/// Returns the set of a host that is the standby host of VM 1, which host 2 runs in epoch 4.
+fn standby_set() -> DesiredSet {
+    let plan = FailoverPlan {
+        partner: host_id(2),
+        disks: FailoverDisks::Replica,
+        is_armed: true,
+        released_at: Default::default(),
+    };
+    let mut vm = DesiredVm { epoch: 4, failover: Some(plan.into()), ..desired_vm(1) };
+    vm.spec.ha = HaPolicy::Restart;
+    DesiredSet { standby: vec![vm], site: Some(empty_site().into()), ..set(1, Vec::new()) }
+}
+
+#[test]
+fn takeover_is_recovered_from_the_files_after_the_journal_was_lost() {
+    for state in [DomainState::On, DomainState::Off] {
+        let mut host = new_host();
+        host.handle_resident_epochs([(vm_id(1), 6)].into());
+        assert_eq!(settle(&mut host, state), []);
+        host.handle_desired(MS, standby_set()).unwrap();
+        assert_eq!(settle(&mut host, state), []);
+        let (vm, _) = host.vm(vm_id(1)).unwrap();
+        assert_eq!((vm.epoch, vm.target, vm.disks_created), (6, TargetState::Running, true));
+        let [(_, taken)] = host.site_report().takeovers[..] else { panic!("not reported") };
+        assert_eq!((taken.epoch, taken.host, taken.standby), (6, host_id(1), host_id(2)));
+    }
+}
+
+#[test]
+fn running_copy_on_a_standby_host_is_set_aside_without_proof_of_a_takeover() {
+    let mut host = new_host();
+    host.handle_resident_epochs([(vm_id(1), 4)].into());
+    host.handle_desired(MS, standby_set()).unwrap();
+    assert_eq!(settle(&mut host, DomainState::On), [VmTask::Destroy]);
+    assert_eq!((double_runs(&host), host.report().unwrap().vms), (1, Vec::new()));
+    host.handle_task_done(MS, vm_id(1), TaskOutcome::Done);
+    let begun = settle(&mut host, DomainState::Off);
+    assert!(matches!(&begun[..], [VmTask::Remove(vm)] if vm.retention == DiskRetention::All));
+    host.handle_task_done(MS, vm_id(1), TaskOutcome::Done);
+    host.handle_timeout(MS * 20_000);
+    assert!(actions(&mut host).contains(&HostAction::Observe));
+    host.handle_observed(MS * 20_000, &[]);
+    assert!(!host.owns(vm_id(1)) && host.resync_state().is_some());
+}
+
+#[test]
+fn unlisted_guest_is_left_running_and_reported_if_the_host_has_owned_it() {
+    for was_resident in [false, true] {
+        let mut host = new_host();
+        host.handle_resident_epochs(was_resident.then_some((vm_id(1), 6)).into_iter().collect());
+        host.handle_desired(MS, set(1, Vec::new())).unwrap();
+        assert_eq!(settle(&mut host, DomainState::On), []);
+        assert_eq!(double_runs(&host), usize::from(was_resident));
     }
 }
