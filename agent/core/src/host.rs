@@ -171,6 +171,7 @@ impl HostReconciler {
         };
         host.assign(Arc::new(journal.desired));
         host.apply_desired(&journal.counts, &journal.outcomes);
+        host.vms.values_mut().for_each(|entry| entry.reconciler.set_may_have_arrived(true));
         host
     }
 
@@ -394,7 +395,14 @@ impl HostReconciler {
     ) -> DestinationReadiness {
         self.handle_now(now);
         let Some(entry) = self.vms.get_mut(&vm) else { return DestinationReadiness::Unexpected };
-        entry.reconciler.handle_prepare_migration(from, attempt)
+        let was_on = entry.reconciler.state() == VmPhase::On;
+        let readiness = entry.reconciler.handle_prepare_migration(from, attempt);
+        // The request proves that the source still has the guest, so one that runs here is discarded.
+        if was_on && entry.reconciler.state() != VmPhase::On {
+            let copy = Arc::clone(entry.reconciler.desired());
+            self.record_double_run(&copy, "was already running here when its migration began");
+        }
+        readiness
     }
 
     /// Handles the handover of `vm` from host `from`. Returns whether this host accepts ownership.

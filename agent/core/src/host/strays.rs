@@ -53,7 +53,12 @@ impl HostReconciler {
     /// Handles the VMs whose files, at the agent's start, date from a time when this host owned
     /// them. Each comes with the epoch in which the host last defined it.
     pub fn handle_resident_epochs(&mut self, mut epochs: BTreeMap<VmId, u64>) {
-        epochs.retain(|vm, _| !self.vms.contains_key(vm));
+        for (vm, entry) in &mut self.vms {
+            // A migration destination clears such files before it accepts the VM.
+            if epochs.remove(vm).is_some() {
+                entry.reconciler.set_may_have_arrived(false);
+            }
+        }
         self.strays.epochs = epochs;
     }
 

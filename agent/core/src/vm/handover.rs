@@ -25,6 +25,9 @@ pub(super) struct Handover {
     /// Whether the destination has acknowledged the handover.
     confirmed: bool,
     inbound: InboundState,
+    /// Whether an earlier agent process may have accepted the handover of an incoming migration.
+    /// If not, a guest that runs here before the handover is a stray copy.
+    pub(super) may_have_arrived: bool,
 }
 
 /// State of the journal write that records whether a migration completed or aborted.
@@ -104,6 +107,13 @@ impl Handover {
         matches!(role, MigrationRole::Destination { .. }) && self.inbound == InboundState::Opened
     }
 
+    /// Returns whether a guest that runs here cannot be the one that is migrating to this host.
+    pub(super) fn is_guest_stray(&self, role: &MigrationRole) -> bool {
+        matches!(role, MigrationRole::Destination { .. })
+            && self.inbound != InboundState::Owned
+            && !self.may_have_arrived
+    }
+
     /// Returns whether this host has just become the VM's owner through an incoming migration. The
     /// migration source may still have its copy of the disks.
     pub(super) fn was_received(&self, role: &MigrationRole) -> bool {
@@ -159,7 +169,9 @@ impl Handover {
     pub(super) fn handle_prepare(&mut self, state: &mut VmPhase) -> DestinationReadiness {
         let is_unknown = state.is_busy() || *state == VmPhase::Unknown;
         match (self.inbound, *state) {
-            (InboundState::Owned, _) | (_, VmPhase::On) => DestinationReadiness::Unexpected,
+            (InboundState::Owned, _) => DestinationReadiness::Unexpected,
+            (_, VmPhase::On) if self.may_have_arrived => DestinationReadiness::Unexpected,
+            (InboundState::Discarding, VmPhase::On) => DestinationReadiness::Preparing,
             _ if is_unknown => DestinationReadiness::Preparing,
             (
                 InboundState::Fresh | InboundState::Discarding,
@@ -191,6 +203,6 @@ impl Handover {
     /// Forgets the progress of an incoming migration when this host becomes or stops being the
     /// destination.
     pub(super) fn handle_role_changed(&mut self) {
-        self.inbound = InboundState::Fresh;
+        (self.inbound, self.may_have_arrived) = (InboundState::Fresh, false);
     }
 }

@@ -25,6 +25,12 @@ impl VmReconciler {
         }
     }
 
+    /// Sets whether an earlier agent process may have accepted the VM from its migration source.
+    /// Only then does a guest that is found running count as the migrated one.
+    pub(crate) fn set_may_have_arrived(&mut self, may_have_arrived: bool) {
+        self.handover.may_have_arrived = may_have_arrived;
+    }
+
     /// Handles the source agent's request to start sending the VM to this host.
     pub fn handle_prepare_migration(&mut self, from: HostId, attempt: u32) -> DestinationReadiness {
         if self.unlisted || *self.role() != (MigrationRole::Destination { attempt, from }) {

@@ -42,6 +42,9 @@ impl VmReconciler {
             _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
             _ => (self.reported_state, self.drift_message.as_str()),
         };
+        // The control plane takes a running guest on the destination for a completed migration.
+        let is_stray = state == VmState::Running && self.handover.is_guest_stray(self.role());
+        let state = if is_stray { VmState::Preparing } else { state };
         ObservedVm {
             id: self.desired.id,
             revision: self.desired.revision,

@@ -1,5 +1,6 @@
 //! Tests of a host that has a copy of a VM which belongs to another host.
 
+use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::DiskRetention;
 use novacron_protocol::wire::site::{FailoverDisks, FailoverPlan, SiteEventKind};
 
@@ -106,4 +107,39 @@ fn unlisted_guest_is_left_running_and_reported_if_the_host_has_owned_it() {
         assert_eq!(settle(&mut host, DomainState::On), []);
         assert_eq!(double_runs(&host), usize::from(was_resident));
     }
+}
+
+fn incoming_set() -> DesiredSet {
+    let migration_role = MigrationRole::Destination { attempt: 1, from: host_id(2) };
+    set(1, vec![DesiredVm { migration_role, ..desired_vm(1) }])
+}
+
+fn restarted_destination() -> HostReconciler {
+    reconciler(Duration::ZERO, JournalState { desired: incoming_set(), ..JournalState::default() })
+}
+
+#[test]
+fn stray_guest_on_the_destination_is_discarded_and_does_not_complete_the_migration() {
+    let (mut running, mut restarted) = (new_host(), restarted_destination());
+    running.handle_desired(MS, incoming_set()).unwrap();
+    restarted.handle_resident_epochs([(vm_id(1), 0)].into());
+    for mut host in [running, restarted] {
+        assert_eq!(settle(&mut host, DomainState::On), [], "the source has not asked yet");
+        assert_eq!(host.report().unwrap().vms[0].state, VmState::Preparing);
+        let readiness = host.handle_prepare_migration(MS, vm_id(1), host_id(2), 1);
+        assert_eq!(readiness, DestinationReadiness::Preparing);
+        assert_eq!(settle(&mut host, DomainState::On), [VmTask::Destroy]);
+        host.handle_task_done(MS, vm_id(1), TaskOutcome::Done);
+        assert!(matches!(settle(&mut host, DomainState::Off)[..], [VmTask::Remove(_)]));
+        assert_eq!(double_runs(&host), 1);
+    }
+}
+
+#[test]
+fn guest_that_arrived_before_an_agent_restart_completes_the_migration() {
+    let mut host = restarted_destination();
+    assert_eq!(settle(&mut host, DomainState::On), []);
+    let readiness = host.handle_prepare_migration(MS, vm_id(1), host_id(2), 1);
+    assert_eq!(readiness, DestinationReadiness::Unexpected);
+    assert_eq!(host.report().unwrap().vms[0].state, VmState::Running);
 }
