@@ -349,7 +349,8 @@ pub enum EventKind {
     /// A VM was reassigned because its host is lost.
     #[strum(to_string = "vm.failed-over")]
     VmFailedOver,
-    /// A VM was taken over by hand although another copy existed. The disks of both are kept.
+    /// A VM was taken over by hand although another copy existed, or ran on a host that it is not
+    /// assigned to. The disks of both are kept.
     #[strum(to_string = "vm.ran-twice")]
     VmRanTwice,
     /// A host kept the disks of an old copy or an unused replica of a VM.
