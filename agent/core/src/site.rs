@@ -455,16 +455,10 @@ impl SiteMember {
             let decided = SiteMessage::Decided(newer.clone().into());
             self.send_when_stored(VoterId::Host(peer), decided);
         }
-        let untold =
-            self.notes.untold.iter().filter(|(vm, it)| {
-                !self.notes.takeovers.contains_key(*vm) && self.is_untold(**vm, it)
-            });
-        let all = self.notes.takeovers.iter().chain(untold);
-        let shared = all.filter(|(_, it)| [it.host, it.standby].contains(&peer));
         let reply = RenewalReply {
             request,
             installation: self.notes.installation,
-            takeovers: shared.map(|(vm, takeover)| (*vm, *takeover)).collect(),
+            takeovers: self.takeovers_to_tell(peer, request.is_unverified),
             is_granted: !request.is_probe && self.consensus.grant(now, peer, request.version),
             needs_record,
             is_leaving: self.stopping.is_some(),
@@ -508,9 +502,12 @@ impl SiteMember {
         self.answers
             .insert(id, VoterAnswer { contact, installation: reply.installation, is_willing });
         self.fence = self.fence.max(reply.fence);
-        self.merge(
-            reply.takeovers.into_iter().filter(|(_, it)| [it.host, it.standby].contains(&peer)),
-        );
+        let is_credible = |it: &Ownership| {
+            [it.host, it.standby].contains(&peer)
+                || (reply.request.is_unverified && it.standby == self.options.host)
+        };
+        let told = Vec::from_iter(reply.takeovers.into_iter().filter(|(_, it)| is_credible(it)));
+        self.merge(told);
         if let Some(own) = self.consensus.record(self.options.host).filter(|_| reply.needs_record) {
             self.send_when_stored(id, SiteMessage::Decided(own.clone().into()));
         }
@@ -539,10 +536,11 @@ impl SiteMember {
             return;
         };
         let (run, version) = (self.options.run, own.version);
+        let is_unverified = self.notes.has_unverified_vms;
         let lacks_lease = now >= self.consensus.lease().expires_at;
         for peer in &site.peers {
             let is_probe = lacks_lease && !self.is_answering(now, peer.id);
-            let request = Renewal { run, sent: now.into(), version, is_probe };
+            let request = Renewal { run, sent: now.into(), version, is_probe, is_unverified };
             self.outboxes[2].push_back((VoterId::Host(peer.id), SiteMessage::Renew(request)));
         }
     }

@@ -48,6 +48,8 @@ pub struct Renewal {
     /// Whether the holder has no lease and hears nothing from the receiver. It then asks only for an
     /// answer, because grants that never arrive would keep its VMs from failing over.
     pub is_probe: bool,
+    /// Whether the holder has a new journal, and asks for all takeovers from its earlier installation.
+    pub is_unverified: bool,
 }
 
 /// A host's answer to a [`Renewal`].

@@ -92,6 +92,18 @@ fn two_hosts_without_an_uplink_fail_over_only_by_hand() {
     assert!(run_site(0, 2, &[faults[0], faults[1], by_hand]) > 0);
 }
 
+/// In the first run, the control plane confirms the takeover just after the host has rejoined. In
+/// the second, only a third host knows of it, because the new host is off.
+#[test]
+fn reinstalled_host_learns_of_takeovers_from_its_earlier_installation() {
+    let limits = CaseLimits { scenario: Scenario::Site, ..limits(Duration::from_secs(240)) };
+    for seed in [1_097_071_462, 1_097_072_236] {
+        run_seeds(seed, 1, &limits, |(case, result)| {
+            result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
+        });
+    }
+}
+
 /// A seed whose site has BMCs and a UPS.
 const WITH_BMCS: u64 = 1;
 

@@ -217,7 +217,8 @@ mod tests {
     /// Has host 2 ask for a lease, under the record with that `term`.
     fn hear_request(member: &mut SiteMember, now: Duration, term: u64) {
         let version = RecordVersion { incarnation: 0, term };
-        let request = Renewal { run: 2, sent: now.into(), version, is_probe: false };
+        let request =
+            Renewal { run: 2, sent: now.into(), version, is_probe: false, is_unverified: false };
         assert!(member.handle_message(now, VoterId::Host(host(2)), SiteMessage::Renew(request)));
     }
 
@@ -233,7 +234,13 @@ mod tests {
         hear_request(member, now, 0);
         let version = own_record(member).version;
         let reply = RenewalReply {
-            request: Renewal { run: 1, sent: now.into(), version, is_probe: false },
+            request: Renewal {
+                run: 1,
+                sent: now.into(),
+                version,
+                is_probe: false,
+                is_unverified: false,
+            },
             installation: 1,
             is_granted: true,
             needs_record: false,

@@ -26,7 +26,13 @@ fn member() -> SiteMember {
 }
 
 fn request(run: u64, sent: Duration) -> Renewal {
-    Renewal { run, sent: sent.into(), version: RecordVersion::default(), is_probe: false }
+    Renewal {
+        run,
+        sent: sent.into(),
+        version: RecordVersion::default(),
+        is_probe: false,
+        is_unverified: false,
+    }
 }
 
 fn grant(run: u64, sent: Duration) -> SiteMessage {

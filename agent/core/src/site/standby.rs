@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_protocol::limits::LEASE_RECORD_VMS_MAX;
 use novacron_protocol::site::lease::{renewal_interval, voter_timeout};
 use novacron_protocol::site::register::{
     LeaseRecord, LeaseStatus, Ownership, TakeoverCause, Voter,
@@ -12,8 +13,8 @@ use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::site::DesiredSite;
 use novacron_protocol::{Generation, HostId, Name, VmId};
 
-use super::SiteMember;
 use super::contact::Deadlines;
+use super::{SiteMember, assigned_vm};
 
 /// Why a host does not take over from a peer that is said to be off.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -107,14 +108,42 @@ impl SiteMember {
     /// Updates the takeovers to tell their former hosts of. Call it before forgetting any.
     pub(super) fn keep_untold_takeovers(&mut self) {
         let all = self.notes.untold.iter().chain(&self.notes.takeovers);
-        let kept = all.filter(|(vm, it)| self.is_untold(**vm, it));
+        // The former host may have been reinstalled, and have a desired set from before the takeover.
+        let is_held = |vm: VmId, it: &Ownership| {
+            it.host == self.options.host
+                && assigned_vm(&self.assigned, vm).is_some_and(|known| known.epoch == it.epoch)
+        };
+        let kept = all.filter(|(vm, it)| self.is_untold(**vm, it) || is_held(**vm, it));
         let untold = BTreeMap::from_iter(kept.map(|(vm, it)| (*vm, *it)));
         self.is_dirty |= untold != self.notes.untold;
         self.notes.untold = untold;
     }
 
+    /// Lists the takeovers for an answer to `peer`. One that `is_unverified` has lost its journal, so
+    /// it also gets those that it once knew, and those by hosts that may be off now.
+    pub(super) fn takeovers_to_tell(
+        &self,
+        peer: HostId,
+        is_unverified: bool,
+    ) -> Vec<(VmId, Ownership)> {
+        let registers = self.consensus.registers().values().take_while(|_| is_unverified);
+        let recorded = registers.flat_map(|it| &it.record.vms);
+        let recorded = recorded.filter(|(_, it)| it.takeover.is_some() && it.standby == peer);
+        let untold =
+            self.notes.untold.iter().filter(|(vm, it)| is_unverified || self.is_untold(**vm, it));
+        let mut newest = BTreeMap::<VmId, Ownership>::new();
+        for (vm, entry) in self.notes.takeovers.iter().chain(untold).chain(recorded) {
+            if [entry.host, entry.standby].contains(&peer)
+                && newest.get(vm).is_none_or(|known| known.epoch < entry.epoch)
+            {
+                newest.insert(*vm, *entry);
+            }
+        }
+        newest.into_iter().take(2 * LEASE_RECORD_VMS_MAX).collect()
+    }
+
     /// Whether this host has `taken` a VM that its former host still offers.
-    pub(super) fn is_untold(&self, vm: VmId, taken: &Ownership) -> bool {
+    fn is_untold(&self, vm: VmId, taken: &Ownership) -> bool {
         let offer = self.consensus.record(taken.standby).and_then(|it| it.vms.get(&vm));
         taken.host == self.options.host
             && offer.is_some_and(|it| it.host == taken.standby && it.epoch < taken.epoch)

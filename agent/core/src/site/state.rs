@@ -21,8 +21,9 @@ pub struct SiteNotes {
     pub(super) installation: u64,
     /// The takeovers to and from this host that are newer than its desired set.
     pub(crate) takeovers: BTreeMap<VmId, Ownership>,
-    /// The takeovers without a vote of which the former host may not know. They outlast the control
-    /// plane's confirmation, because a restored control plane does not hold that host off.
+    /// This host's takeovers of which the former host may not know. They outlast the control plane's
+    /// confirmation, because that host may lose its journal, and a restored control plane does not
+    /// hold it off.
     pub(super) untold: BTreeMap<VmId, Ownership>,
     /// The highest fence that each peer has had. A restored control plane has forgotten some.
     pub(super) fences: BTreeMap<HostId, Generation>,

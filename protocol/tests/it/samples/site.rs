@@ -83,7 +83,13 @@ pub(crate) fn report() -> SiteReport {
 }
 
 fn renewal() -> Renewal {
-    Renewal { run: 9, sent: Millis(90_000), version: record().version, is_probe: false }
+    Renewal {
+        run: 9,
+        sent: Millis(90_000),
+        version: record().version,
+        is_probe: false,
+        is_unverified: false,
+    }
 }
 
 samples!(site_message: SiteMessage {
