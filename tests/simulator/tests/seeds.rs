@@ -93,11 +93,12 @@ fn two_hosts_without_an_uplink_fail_over_only_by_hand() {
 }
 
 /// In the first run, the control plane confirms the takeover just after the host has rejoined. In
-/// the second, only a third host knows of it, because the new host is off.
+/// the second, only a third host knows of it, because the new host is off. In the third, only the new
+/// host knows, and its agent is stopped.
 #[test]
 fn reinstalled_host_learns_of_takeovers_from_its_earlier_installation() {
     let limits = CaseLimits { scenario: Scenario::Site, ..limits(Duration::from_secs(240)) };
-    for seed in [1_097_071_462, 1_097_072_236] {
+    for seed in [1_097_071_462, 1_097_072_236, 32_955_319] {
         run_seeds(seed, 1, &limits, |(case, result)| {
             result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
         });

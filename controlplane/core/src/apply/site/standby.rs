@@ -224,8 +224,17 @@ impl Transaction<'_> {
         let current = vm.standby_host().and_then(|id| self.host(id)).filter(suits);
         let reserved = self.failover_reserve.standby_of(vm.meta.id);
         let reserved = reserved.and_then(|id| self.host(id)).filter(suits);
+        // A standby host that has been silent since before the VM's host was reinstalled may run the
+        // VM. The new installation waits only for the standby host in its plan.
+        let may_have_taken_over = |host: &&Host| {
+            let rejoined_at = self.rejoined.get(&own.meta.id);
+            !host.is_connected()
+                && rejoined_at.is_some_and(|at| *at >= host.status.connectivity_since)
+        };
         match own.is_connected() {
-            true => reserved.or(current.filter(|it| !it.is_connected() || it.status.needs_resync)),
+            true => (current.filter(may_have_taken_over))
+                .or(reserved)
+                .or(current.filter(|it| !it.is_connected() || it.status.needs_resync)),
             // The VM's host cannot learn of another standby host, and offers the VM only to this one.
             false => current,
         }
