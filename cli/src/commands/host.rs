@@ -6,11 +6,10 @@ mod replace;
 mod site_move;
 
 use clap::Subcommand;
-use novacron_api::ProblemCode;
 use novacron_api::host::{
-    ConfirmDown, CordonHost, DomainView, HostSpec, HostView, LostVms, PoolView, RenameHost,
+    ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, RenameHost,
 };
-use novacron_client::{ApiRequest, Client, JsonResponse};
+use novacron_client::JsonResponse;
 use novacron_protocol::Name;
 use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
@@ -24,10 +23,6 @@ use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::resolve;
-use novacron_api::resource::ResourceManifest;
-
-/// Maximum attempts to update a host.
-const TRIES_MAX: u32 = 8;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
@@ -198,7 +193,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         HostCommand::Move { host, site } => {
             let before = resolve::find::<HostView>(client, &host)?.view;
             let former = site_of(&before).unwrap_or(DEFAULT_SITE);
-            let moved = edit_spec(client, &host, |_, spec| {
+            let moved = resource::edit_host_spec(client, &host, |_, spec| {
                 spec.site = Some(site.clone());
                 Ok(())
             })?;
@@ -239,27 +234,6 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             invocation.output.show(&found.value, || Ok(domains(invocation, &found.view)))
         }
         HostCommand::Metrics { host, range } => metrics::chart::host(invocation, &host, &range),
-    }
-}
-
-/// Applies `change` to the spec of `host`. The ETag also changes with the host's status, so after a
-/// mismatch the change is applied again to the latest spec, which keeps concurrent edits.
-pub(super) fn edit_spec(
-    client: &Client,
-    host: &str,
-    change: impl Fn(&Name, &mut HostSpec) -> CliResult,
-) -> CliResult<JsonResponse<HostView>> {
-    let mut tries = 0;
-    loop {
-        let HostView { meta, mut spec, .. } = resolve::find::<HostView>(client, host)?.view;
-        change(&meta.name, &mut spec)?;
-        let target = format!("/hosts/{}", meta.id);
-        let manifest = ResourceManifest::new(meta.name, spec);
-        tries += 1;
-        match client.execute(&ApiRequest::replace(&target, &manifest, meta.etag)) {
-            Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
-            response => return Ok(response?.json()?),
-        }
     }
 }
 

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use novacron_api::ProblemCode;
-use novacron_api::resource::{KindInfo, ResourceVerb};
+use novacron_api::host::{HostSpec, HostView};
+use novacron_api::resource::{KindInfo, ResourceManifest, ResourceVerb};
 use novacron_client::{ApiRequest, Client, ClientError, JsonResponse, RawResponse, encode};
-use novacron_protocol::{Labels, LogIndex};
+use novacron_protocol::{Labels, LogIndex, Name};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -214,4 +215,25 @@ pub(super) fn with_site(labels: &[String], site: Option<&novacron_protocol::Name
 /// Validates one `KEY=VALUE` argument.
 pub(super) fn parse_label(text: &str) -> Result<String, String> {
     Labels::from_pairs([text]).map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
+/// Applies `change` to the spec of `host`. The ETag also changes with the host's status, so after a
+/// mismatch the change is applied again to the latest spec, which keeps concurrent edits.
+pub(super) fn edit_host_spec(
+    client: &Client,
+    host: &str,
+    change: impl Fn(&Name, &mut HostSpec) -> CliResult,
+) -> CliResult<JsonResponse<HostView>> {
+    let mut tries = 0;
+    loop {
+        let HostView { meta, mut spec, .. } = resolve::find::<HostView>(client, host)?.view;
+        change(&meta.name, &mut spec)?;
+        let target = format!("/hosts/{}", meta.id);
+        let manifest = ResourceManifest::new(meta.name, spec);
+        tries += 1;
+        match client.execute(&ApiRequest::replace(&target, &manifest, meta.etag)) {
+            Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
+            response => return Ok(response?.json()?),
+        }
+    }
 }

@@ -11,7 +11,7 @@ use novacron_protocol::scheduling::rules::{
 use novacron_protocol::{Labels, Name};
 use serde_json::{Map, Value, json};
 
-use crate::commands::host::edit_spec;
+use crate::commands::resource::edit_host_spec;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 
@@ -196,7 +196,7 @@ pub(crate) fn replace_taint(
     key: &Name,
     new: Option<&Taint>,
 ) -> CliResult {
-    let host = edit_spec(invocation.client()?, host, |name, spec| {
+    let host = edit_host_spec(invocation.client()?, host, |name, spec| {
         if new.is_none() && spec.taints.iter().all(|taint| taint.key != *key) {
             return Err(CliError::new(format!("host {name} has no taint {key}")));
         }
