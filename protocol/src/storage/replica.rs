@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use crate::storage::missing::DiskIds;
 use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
-use crate::vm::VmSpec;
 use crate::{
     ByteCount, ClusterId, Digest, HostId, Millis, Name, ObjectId, OperationId, Timestamp, VmId,
 };
@@ -92,19 +91,21 @@ pub enum ReplicaGap {
 }
 
 impl ReplicatedDisks {
-    /// Describes the disks of a VM.
-    pub fn new(spec: &VmSpec, ids: &DiskIds, rollbacks: u32) -> Self {
+    /// Describes a root disk in `root_pool`, and `data_disks`, each with its name and pool.
+    pub(crate) fn new<'a>(
+        root_pool: Option<&Name>,
+        data_disks: impl Iterator<Item = (&'a Name, Option<&'a Name>)>,
+        ids: &DiskIds,
+        rollbacks: u32,
+    ) -> Self {
         let hash = |name: &str, pool: Option<&Name>, id: Option<&OperationId>| {
             let (pool, id) = (pool.map_or("", Name::as_str), id.map(ToString::to_string));
             let text = format!("{name} {pool} {}", id.unwrap_or_default());
             let digest = Digest::of(text.as_bytes());
             u64::from_le_bytes(std::array::from_fn(|at| digest.0[at]))
         };
-        let data = spec
-            .disks
-            .iter()
-            .map(|it| hash(it.name.as_str(), it.pool.as_ref(), ids.0.get(&it.name)));
-        let hashes = data.chain([hash("", spec.root.pool.as_ref(), None)]).collect();
+        let data = data_disks.map(|(name, pool)| hash(name.as_str(), pool, ids.0.get(name)));
+        let hashes = data.chain([hash("", root_pool, None)]).collect();
         Self { hashes, rollbacks, ..Self::default() }
     }
 
@@ -172,7 +173,7 @@ serde_as_text!(ReplicationInterval);
 mod tests {
     use super::*;
     use crate::VcpuCount;
-    use crate::vm::DataDisk;
+    use crate::vm::{DataDisk, VmSpec};
 
     fn id(n: u128) -> OperationId {
         OperationId::from_uuid(uuid::Uuid::from_u128(n))
@@ -188,7 +189,7 @@ mod tests {
             ids.0.insert(disk.name.clone(), id(n));
             spec.disks.push(disk);
         }
-        ReplicatedDisks::new(&spec, &ids, 0)
+        spec.replicated_disks(&ids, 0)
     }
 
     #[test]

@@ -17,8 +17,9 @@ use crate::limits::VCPUS_WITHOUT_IOMMU_MAX;
 use crate::scheduling::cloud::CloudPolicy;
 use crate::scheduling::dedicated::DedicatedResources;
 use crate::scheduling::rules::PlacementRules;
+use crate::storage::missing::DiskIds;
 use crate::storage::pool::DiskCache;
-use crate::storage::replica::ReplicationInterval;
+use crate::storage::replica::{ReplicatedDisks, ReplicationInterval};
 use crate::{Bounded as _, ByteCount, ImageId, Labels, LocalName, SpecError, VcpuCount};
 
 sparse_struct! {
@@ -239,6 +240,13 @@ impl VmSpec {
             stop_timeout: StopTimeout::default(),
             description: String::new(),
         }
+    }
+
+    /// Describes the disks that a replica must be a copy of, given their `ids` and the number of
+    /// times that they were rolled back.
+    pub fn replicated_disks(&self, ids: &DiskIds, rollbacks: u32) -> ReplicatedDisks {
+        let data_disks = self.disks.iter().map(|disk| (&disk.name, disk.pool.as_ref()));
+        ReplicatedDisks::new(self.root.pool.as_ref(), data_disks, ids, rollbacks)
     }
 
     /// Validates the spec and returns all errors.

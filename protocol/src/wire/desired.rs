@@ -142,7 +142,7 @@ impl DesiredVm {
 
     /// Describes the disks that the VM's replica must be a copy of.
     pub fn replicated_disks(&self) -> ReplicatedDisks {
-        ReplicatedDisks::new(&self.spec, &self.disk_ids, self.rollbacks)
+        self.spec.replicated_disks(&self.disk_ids, self.rollbacks)
     }
 
     /// Returns the image file that backs the root disk, if the VM has a root disk.

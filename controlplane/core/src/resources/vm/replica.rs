@@ -187,7 +187,7 @@ impl Vm {
     pub(crate) fn replica_gap(&self) -> Option<ReplicaGap> {
         let status = &self.status;
         let disks = status.replicas.complete()?.disks.as_ref()?;
-        disks.gap_to(&ReplicatedDisks::new(&self.spec, &status.disk_ids, status.rollbacks))
+        disks.gap_to(&self.spec.replicated_disks(&status.disk_ids, status.rollbacks))
     }
 
     /// Whether the disk replica status reported by `host` differs from the recorded status.
