@@ -397,7 +397,7 @@ mod tests {
     use crate::client::fake::{FakeAuthority, FakeResponse};
     use crate::commands::fixture::{self, invocation};
     use crate::testing::with_meta;
-    use novacron_api::Problem;
+    use novacron_api::{Problem, ProblemCode};
     use serde_json::json;
     use std::sync::atomic::{AtomicBool, Ordering};
 
