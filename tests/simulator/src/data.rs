@@ -139,9 +139,8 @@ impl DataWorld {
         let [source, destination] =
             self.hosts.get_disjoint_mut([from, to]).expect("a migration has two hosts");
         let had_migrated = source.machine.hypervisor.has_migrated(vm);
-        let is_open = !source.is_cut_off
-            && !destination.is_cut_off
-            && destination.files.content(vm).is_some();
+        let has_disk = work.is_asking() || destination.files.content(vm).is_some();
+        let is_open = !source.is_cut_off && !destination.is_cut_off && has_disk;
         let follows = source.machine.migrate(
             self.ledger.now,
             work,

@@ -55,6 +55,11 @@ impl MigrationWork {
             _ => None,
         }
     }
+
+    /// Whether this step asks the destination to prepare, which needs no disk there yet.
+    pub fn is_asking(&self) -> bool {
+        matches!(self.step, SourceStep::Prepare { .. })
+    }
 }
 
 impl Machine {
