@@ -172,6 +172,20 @@ fn seeds_that_once_lost_data_lose_none() {
     }
 }
 
+/// The VM's host is lost just before a migration to its standby host is requested.
+#[test]
+fn takeover_that_races_a_migration_starts_from_the_replica() {
+    let limits = CaseLimits {
+        length: Duration::from_secs(300),
+        scenario: Scenario::Data,
+        clients: Some(1),
+        faults: Some(vec![0, 1]),
+    };
+    let case = TestCase::new(3_633_937_323, &limits);
+    run(&case, TraceLog::default())
+        .unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
+}
+
 #[test]
 fn each_vm_has_one_owner_in_two_clusters() {
     // Clusters can peer only after their upgrade, which may take the whole run.

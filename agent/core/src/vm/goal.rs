@@ -42,6 +42,14 @@ impl VmReconciler {
             // The host's lease ran out during an outgoing migration. Force the VM off before
             // checking whether the migration completed.
             VmGoal::Migrate if is_up && self.hold == Some(StopMode::Force) => goal,
+            // This host may have been the VM's standby host, and its claim may still win. The
+            // takeover would then find empty disks in place of the replica, backup or image. The
+            // source asks only after it has withdrawn its offer, when no claim can win any more.
+            VmGoal::Receive
+                if self.desired.spec.ha.fails_over() && !self.handover.has_source_asked() =>
+            {
+                VmGoal::Idle
+            }
             goal => goal,
         }
     }

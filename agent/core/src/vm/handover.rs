@@ -25,6 +25,8 @@ pub(super) struct Handover {
     /// Whether the destination has acknowledged the handover.
     confirmed: bool,
     inbound: InboundState,
+    /// Whether the source of the incoming migration has asked to send the VM.
+    has_source_asked: bool,
     /// Whether an earlier agent process may have accepted the handover of an incoming migration.
     /// If not, a guest that runs here before the handover is a stray copy.
     pub(super) may_have_arrived: bool,
@@ -107,6 +109,11 @@ impl Handover {
         matches!(role, MigrationRole::Destination { .. }) && self.inbound == InboundState::Opened
     }
 
+    /// Returns whether the source of the incoming migration has asked this process to receive the VM.
+    pub(super) fn has_source_asked(&self) -> bool {
+        self.has_source_asked
+    }
+
     /// Returns whether a guest that runs here cannot be the one that is migrating to this host.
     pub(super) fn is_guest_stray(&self, role: &MigrationRole) -> bool {
         matches!(role, MigrationRole::Destination { .. })
@@ -167,6 +174,7 @@ impl Handover {
     /// Handles the migration source's request to start sending the VM, and discards data from any
     /// earlier attempt. Resets `state` to `Unknown` if the hypervisor must be polled again.
     pub(super) fn handle_prepare(&mut self, state: &mut VmPhase) -> DestinationReadiness {
+        self.has_source_asked = true;
         let is_unknown = state.is_busy() || *state == VmPhase::Unknown;
         match (self.inbound, *state) {
             (InboundState::Owned, _) => DestinationReadiness::Unexpected,
@@ -204,5 +212,6 @@ impl Handover {
     /// destination.
     pub(super) fn handle_role_changed(&mut self) {
         (self.inbound, self.may_have_arrived) = (InboundState::Fresh, false);
+        self.has_source_asked = false;
     }
 }

@@ -4,7 +4,7 @@ use super::testing::{desired_vm, vm_id};
 use super::*;
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::migration::{MigrationRole, MigrationTarget};
-use novacron_protocol::vm::StopMode;
+use novacron_protocol::vm::{DiskOrigin, HaPolicy, StopMode};
 use novacron_protocol::{Generation, HostId};
 
 /// A VM reconciler with a manual clock.
@@ -528,6 +528,39 @@ fn prepared_destination() -> VmHarness {
     harness.steps(&["remove", "prepare"]);
     assert_eq!(harness.reconciler.handle_prepare_migration(from, 1), DestinationReadiness::Ready);
     harness
+}
+
+/// Returns a migration destination of an HA VM whose source, host 7, has not asked yet.
+fn unasked_destination() -> VmHarness {
+    let from = HostId::from_uuid(vm_id(7).as_uuid());
+    let mut harness = VmHarness::new(|vm| {
+        vm.spec.ha = HaPolicy::Restart;
+        vm.migration_role = MigrationRole::Destination { attempt: 1, from };
+    });
+    harness.observe(None);
+    harness
+}
+
+#[test]
+fn takeover_by_a_migration_destination_finds_no_empty_disks() {
+    let mut harness = unasked_destination();
+    assert_eq!((harness.next(), harness.state()), (None, VmState::Preparing));
+    harness.update(|vm| {
+        (vm.migration_role, vm.origin) = (MigrationRole::Resident, DiskOrigin::Replica);
+        vm.epoch += 1;
+    });
+    harness.observe(None);
+    harness.steps(&["prepare", "define", "start"]);
+}
+
+#[test]
+fn destination_of_an_ha_vm_makes_disks_once_the_source_asks() {
+    let (mut harness, from) = (unasked_destination(), HostId::from_uuid(vm_id(7).as_uuid()));
+    let ask = |it: &mut VmHarness, attempt| it.reconciler.handle_prepare_migration(from, attempt);
+    assert_eq!((ask(&mut harness, 0), harness.next()), (DestinationReadiness::Unexpected, None));
+    assert_eq!(ask(&mut harness, 1), DestinationReadiness::Preparing);
+    harness.steps(&["remove", "prepare"]);
+    assert_eq!(ask(&mut harness, 1), DestinationReadiness::Ready);
 }
 
 #[test]
