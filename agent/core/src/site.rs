@@ -149,6 +149,8 @@ impl SiteMember {
         }
         let (identity, registers) = ((options.host, notes.installation), stored.registers.clone());
         let lease = options.inherited.lease;
+        // The previous process may have ended before its confirmation was in the journal.
+        let is_confirmed = options.inherited.is_confirmed && !notes.has_unverified_vms;
         Self {
             options,
             started_at: now,
@@ -165,7 +167,7 @@ impl SiteMember {
             announced: BTreeMap::new(),
             heard_at: BTreeMap::new(),
             fence: Generation(0),
-            is_confirmed: options.inherited.is_confirmed,
+            is_confirmed,
             is_awaited: false,
             bmc_probe: None,
             unverified_since: now,
@@ -410,6 +412,7 @@ impl SiteMember {
                     .map(|(id, _)| *id)
                     .collect(),
                 failing_bmc: self.failing_bmc(),
+                installation: self.stored.notes.installation,
             },
             takeovers: self.takeovers().iter().map(|(vm, takeover)| (*vm, *takeover)).collect(),
             revoked: records

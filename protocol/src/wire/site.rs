@@ -210,6 +210,8 @@ pub struct LeaseReport {
     pub unready: Vec<VmId>,
     /// The peer whose BMC this host would ask before a takeover, if the latest probe of it failed.
     pub failing_bmc: Option<HostId>,
+    /// The host's [`Voter::installation`](crate::site::register::Voter::installation). 0 if unknown.
+    pub installation: u64,
 }
 
 /// Something that was done on a host without the control plane.

@@ -97,12 +97,26 @@ fn two_hosts_without_an_uplink_fail_over_only_by_hand() {
 /// host knows, and its agent is stopped.
 #[test]
 fn reinstalled_host_learns_of_takeovers_from_its_earlier_installation() {
+    [1_097_071_462, 1_097_072_236, 32_955_319].into_iter().for_each(replay_site);
+}
+
+/// A third host returns with a claim among two hosts that have both been reinstalled since.
+#[test]
+fn record_of_an_earlier_installation_moves_no_vm() {
+    replay_site(4_079_283_637);
+}
+
+/// The agent restarts after its peer has answered, and before that is in its journal.
+#[test]
+fn reinstalled_host_gets_its_lease_after_a_restart_of_its_agent() {
+    replay_site(4_079_283_710);
+}
+
+fn replay_site(seed: u64) {
     let limits = CaseLimits { scenario: Scenario::Site, ..limits(Duration::from_secs(240)) };
-    for seed in [1_097_071_462, 1_097_072_236, 32_955_319] {
-        run_seeds(seed, 1, &limits, |(case, result)| {
-            result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
-        });
-    }
+    run_seeds(seed, 1, &limits, |(case, result)| {
+        result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
+    });
 }
 
 /// A seed whose site has BMCs and a UPS.

@@ -112,7 +112,7 @@ impl SiteController {
                 commands
                     .push(SiteCommand::LearnTakeovers { host: id, takeovers: takeovers.to_vec() });
             }
-            for record in report.site.revoked.iter().filter(|it| state.may_speak_of(id, it.host)) {
+            for record in revoked_records(state, id, report) {
                 self.note_revocation(now, id, record, earlier.get(&record.host));
             }
             if commands.len() > count
@@ -185,8 +185,8 @@ impl SiteController {
     /// Lists the takeovers in the `report` of `host` that would change the state.
     fn news(&mut self, state: &State, host: HostId, report: &HostReport) -> Vec<ReportedTakeover> {
         let own = report.site.takeovers.iter().map(|(vm, it)| (*vm, *it, true));
-        let decided = report.site.revoked.iter().flat_map(|record| &record.vms);
-        // A record outlasts the reinstallation of both hosts. A former host that is up speaks for itself.
+        let decided = revoked_records(state, host, report).flat_map(|record| &record.vms);
+        // A record outlasts the reinstallation of the claimant. A former host that is up speaks for itself.
         let decided =
             decided.filter(|(_, it)| !state.host(it.standby).is_some_and(Host::is_connected));
         let mut news = BTreeMap::new();
@@ -224,6 +224,16 @@ impl SiteController {
             known.record = record.clone();
         }
     }
+}
+
+/// The revoked records in the `report` of `host` on which the control plane may act.
+fn revoked_records<'a>(
+    state: &'a State,
+    host: HostId,
+    report: &'a HostReport,
+) -> impl Iterator<Item = &'a LeaseRecord> {
+    let records = report.site.revoked.iter();
+    records.filter(move |it| state.may_speak_of(host, it.host) && state.is_current_record(it))
 }
 
 /// Chooses the voters of `site`. In a small site those are all hosts. In a larger one, a voter that

@@ -7,7 +7,7 @@ use imbl::OrdSet;
 use novacron_protocol::cluster::upgrade::UpgradeNodeId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::{SITE_PEERS_MAX, VMS_PER_HOST_MAX};
-use novacron_protocol::site::register::{Ownership, Register, Voter, VoterId};
+use novacron_protocol::site::register::{LeaseRecord, Ownership, Register, Voter, VoterId};
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL, SiteSpec};
 use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Generation, HostId, ImageId, Name, VmId};
@@ -86,6 +86,16 @@ impl State {
     pub fn may_speak_of(&self, host: HostId, holder: HostId) -> bool {
         let site = self.host(host).and_then(|host| host.status.site.as_ref());
         self.host(holder).is_some() && site.is_some_and(|site| host == holder || site.knows(holder))
+    }
+
+    /// Whether `record` is known to be from the present installation of its host. A reinstalled host
+    /// starts another register, but a peer that has been away still has the old one.
+    pub(crate) fn is_current_record(&self, record: &LeaseRecord) -> bool {
+        let id = record.host;
+        self.host(id).is_some_and(|host| match host.status.lease.installation {
+            0 => !self.rejoined.contains_key(&id),
+            installation => record.voters.contains(&Voter { id: VoterId::Host(id), installation }),
+        })
     }
 
     /// Returns the lease that `host` has `reported`, without new voters from other sites. A host and

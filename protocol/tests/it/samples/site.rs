@@ -75,6 +75,7 @@ pub(crate) fn report() -> SiteReport {
             unreachable: vec![host(1)],
             unready: vec![vm()],
             failing_bmc: Some(host(1)),
+            installation: 7,
         },
         takeovers: vec![(vm(), claim())],
         revoked: vec![revoked()],

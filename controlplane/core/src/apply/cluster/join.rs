@@ -178,7 +178,9 @@ impl Transaction<'_> {
         let clock = self.clock;
         let host = self.require_host(id)?;
         let message = format!("{host} rejoined; its earlier certificates are revoked");
-        self.update_host(id, |status| status.key = Some(join.key));
+        self.update_host(id, |status| {
+            (status.key, status.lease.installation) = (Some(join.key), 0)
+        });
         self.suspect_reinstall(id);
         self.fence_absent_peers(id);
         // The entry stays until the host is removed, because expired certificates can re-enrol.
