@@ -112,6 +112,12 @@ fn reinstalled_host_gets_its_lease_after_a_restart_of_its_agent() {
     replay_site(4_079_283_710);
 }
 
+/// The control plane is restored after a failover, before the new host has made the VM's disks.
+#[test]
+fn restored_control_plane_keeps_a_failover_that_is_still_preparing() {
+    [2_055_521_407, 2_055_522_396].into_iter().for_each(replay_site);
+}
+
 fn replay_site(seed: u64) {
     let limits = CaseLimits { scenario: Scenario::Site, ..limits(Duration::from_secs(240)) };
     run_seeds(seed, 1, &limits, |(case, result)| {

@@ -373,7 +373,7 @@ impl Transaction<'_> {
     ///
     /// The cluster state may assign the VM to a different host. That assignment normally stays if
     /// the assigned host has reported its VMs since the restore, unless that host was reinstalled.
-    /// It also stays if the VM does not exist on `host` yet.
+    /// It also stays if the VM does not exist on `host` yet, unless it is an HA VM that has failed over.
     ///
     /// If `host` is the destination of a migration, its record is imported only if the VM already
     /// runs there.
@@ -397,7 +397,14 @@ impl Transaction<'_> {
         // A VM is also preparing at each start, and while a copy becomes its disks.
         let has_data =
             !self.is_from_0_2 && (held.disks_created || held.origin != DiskOrigin::Image);
-        let is_there = state != VmState::Absent && (state != VmState::Preparing || has_data);
+        // The host to which an HA VM has failed over starts it without another order, and its former
+        // host may already have removed its copy.
+        let has_failed_over = self.recovery_mode.is_some()
+            && !self.is_from_0_2
+            && held.spec.ha.fails_over()
+            && (held.epoch > known.status.epoch || known.status.is_stale_copy);
+        let is_there = has_failed_over
+            || (state != VmState::Absent && (state != VmState::Preparing || has_data));
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
             // The VM failed over to `host` before it was deleted.
