@@ -18,9 +18,10 @@ BUG ?=
 # Commit that fresh checks out.
 REVISION ?= HEAD
 
-# One build serves both simulator programs. Only novacron-sim-bugs activates the injected bugs.
-BUILD_SIMULATOR := $(CARGO) build --locked --workspace --test tidy --config tests/simulator/optimize.toml \
-	--features novacron-simulator/planted --bin novacron-sim --bin novacron-sim-bugs
+# The simulator programs and the model share their libraries. novacron-sim activates no injected bug.
+BUILD_OPTIMIZED := $(CARGO) build --locked --workspace --test tidy --config tests/simulator/optimize.toml \
+	--features novacron-simulator/planted,novacron-model/planted
+BUILD_SIMULATOR := $(BUILD_OPTIMIZED) --bin novacron-sim --bin novacron-sim-bugs
 TESTS := --locked --workspace --tests
 
 # Prints the job matrix of the nightly workflow.
@@ -76,7 +77,8 @@ suite-sim-bugs: ## Inject known bugs one at a time and check that the simulator 
 
 suite-model: ## Check the lease protocol of two and three hosts exhaustively, also with injected bugs
 	@packaging/setup.sh build
-	$(CARGO) run --locked --config tests/simulator/optimize.toml --package novacron-model --features planted
+	$(BUILD_OPTIMIZED) --bin novacron-model
+	target/debug/novacron-model
 
 suite-chaos: dashboard ## Send random requests while killing processes; ROUNDS=50, SEED=n replays
 	@packaging/setup.sh build lab
