@@ -10,6 +10,9 @@ use novacron_simulator::runner::batch::run_seeds;
 
 /// The simulator must detect each injected bug within this many runs, each with its own seed.
 const SEEDS_MAX: u64 = 200;
+/// The same for the site scenario, whose runs take a tenth of the time. The agent hides most grants
+/// of a revoked lease, so only about one run in 200 shows that bug.
+const SITE_SEEDS_MAX: u64 = 2_000;
 /// Number of simulations to run in parallel before checking whether one detected the injected bug.
 const BATCH: u64 = 4;
 /// Simulated duration of the run for each seed.
@@ -43,7 +46,8 @@ fn is_found(bug: InjectedBug, first: u64) -> bool {
         _ => Scenario::Cluster,
     };
     let limits = CaseLimits { length: LENGTH, scenario, clients: None, faults: None };
-    for batch in (first..first + SEEDS_MAX).step_by(BATCH as usize) {
+    let seeds_max = if scenario == Scenario::Site { SITE_SEEDS_MAX } else { SEEDS_MAX };
+    for batch in (first..first + seeds_max).step_by(BATCH as usize) {
         let mut found = Vec::new();
         run_seeds(batch, BATCH, &limits, |(case, result)| {
             found.extend(result.err().map(|failure| (case.seed, failure.violation.to_string())));
@@ -55,6 +59,6 @@ fn is_found(bug: InjectedBug, first: u64) -> bool {
             return true;
         }
     }
-    println!("{name:<22} not found by {SEEDS_MAX} seeds from {first} on");
+    println!("{name:<22} not found by {seeds_max} seeds from {first} on");
     false
 }
