@@ -179,7 +179,7 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| {
-            (status.key, status.lease.installation) = (Some(join.key), 0)
+            (status.key, status.lease.installation) = (Some(join.key), 0);
         });
         self.suspect_reinstall(id);
         self.fence_absent_peers(id);
