@@ -41,6 +41,7 @@ fn disks_left_by_a_link_cut_outlive_the_vm_and_bring_it_back() -> Result<()> {
         let host = lab.hosts.iter().find(|host| host.name() == from).context("find its host")?;
         qemu_io("write", &host.vm_dir(&vm.meta.id.to_string()).join("data-data.qcow2"))?;
         fleet.cli.run(&["vm", "start", "db"])?;
+        fleet.wait_protected("db", LIMIT)?;
 
         lab.network.cut(host.number)?;
         wait::for_true("the VM to run elsewhere", LIMIT, || {
@@ -310,6 +311,7 @@ mod long {
             let disk = host.vm_dir(&vm.meta.id.to_string()).join("data-data.qcow2");
             qemu_io("write", &disk)?;
             fleet.cli.run_line("vm start db")?;
+            fleet.wait_protected("db", LIMIT)?;
 
             lab.network.cut(host.number)?;
             wait::for_true("the failover", LIMIT, || Ok(fleet.vm("db")?.host != vm.host))?;
