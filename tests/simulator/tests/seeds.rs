@@ -80,6 +80,8 @@ fn check_failovers(seeds: u64) {
             run_site(seed, 2, &[lost, (60, 60, FaultKind::Site(SiteFault::LeaderChanges))]) > 0
         );
         assert!(run_site(seed, 2, &[lost]) > 0);
+        // Of three hosts, the first may get only the VM without HA.
+        let lost = (60, 100, FaultKind::HostPowerCut { host: 1 });
         assert!(run_site(seed, 3, &[(45, 100, NO_UPLINK), lost]) > 0);
     }
 }
