@@ -95,6 +95,7 @@ impl State {
         if applied.is_ok() {
             if let Some(before) = &site_inputs {
                 tx.resume_site_moves(before);
+                tx.review_recovering_sites(before);
             }
             tx.advance_queues();
             tx.update_pools();

@@ -107,6 +107,8 @@ conditions! {
              UDP; if it is definitely powered off, run `novacron host confirm-down NAME`";
         "host-without-lease": Outage, GENERAL, each!(host_without_lease),
             "check that it reaches the other hosts of its site; if they are off, confirm that with `novacron host confirm-down`";
+        "host-awaited": Outage, GENERAL, each!(host_awaited),
+            "reconnect it; if it is powered off, run `novacron host confirm-down NAME` to go on without its VMs' newer disks";
         "host-in-maintenance": Notice, None, each!(host_in_maintenance),
             "run `novacron host uncordon NAME` after the maintenance";
         "host-joining": Notice, GENERAL, each!(host_joining),

@@ -466,9 +466,8 @@ impl State {
     /// Builds the desired state for `host`'s agent: its VMs and disk replicas. Returns `None` if
     /// the host is unknown or has not reported its VMs since a restore, and in recovery mode.
     pub fn desired_set(&self, host: HostId) -> Option<DesiredSet> {
-        let host = self
-            .host(host)
-            .filter(|host| !host.status.needs_resync && self.recovery_mode.is_none())?;
+        let host =
+            self.host(host).filter(|host| host.is_reconciled() && self.recovery_mode.is_none())?;
         let has_plans = host.status.site.is_some() && self.room_beside_site(host.meta.id).is_some();
         let placed = self.vms_on(host.meta.id).map(|vm| {
             let standby = vm

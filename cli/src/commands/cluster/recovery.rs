@@ -44,7 +44,7 @@ pub(crate) fn find(client: &Client) -> Option<ClusterRecoveryView> {
 
 pub(super) fn differences(invocation: &Invocation) -> CliResult {
     let recovery = invocation.client()?.get::<ClusterRecoveryView>("/cluster/recovery")?;
-    let idle = || "the cluster is not in recovery mode\n".to_owned();
+    let idle = || with_waiting_sites("the cluster is not in recovery mode", &recovery.view);
     invocation
         .output
         .print(&recovery.value, recovery.view.mode.as_ref().map_or_else(idle, describe))
@@ -53,14 +53,30 @@ pub(super) fn differences(invocation: &Invocation) -> CliResult {
 pub(super) fn accept(invocation: &Invocation, force: bool) -> CliResult {
     let (client, request) = (invocation.client()?, AcceptRestore { force });
     let recovery = client.post::<ClusterRecoveryView>("/cluster/recovery/accept", &request)?;
-    invocation.output.print(&recovery.value, "recovery mode has ended\n".to_owned())
+    invocation
+        .output
+        .print(&recovery.value, with_waiting_sites("recovery mode has ended", &recovery.view))
+}
+
+fn with_waiting_sites(summary: &str, recovery: &ClusterRecoveryView) -> String {
+    match &recovery.awaited_hosts[..] {
+        [] => format!("{summary}\n"),
+        hosts => format!(
+            "{summary}, except in the sites of these hosts, which have not reported: {}\n\
+             If one of them is powered off, run `novacron host confirm-down NAME`.\n",
+            list(hosts)
+        ),
+    }
+}
+
+fn list(hosts: &[Name]) -> String {
+    match hosts {
+        [] => "none".to_owned(),
+        _ => Vec::from_iter(hosts.iter().map(Name::as_str)).join(", "),
+    }
 }
 
 fn describe(mode: &RecoveryModeView) -> String {
-    let list = |hosts: &[Name]| match hosts {
-        [] => "none".to_owned(),
-        _ => Vec::from_iter(hosts.iter().map(Name::as_str)).join(", "),
-    };
     let mut lines = vec![
         format!("The backup has the state of {}.", mode.state_at),
         format!("Hosts that have reported: {}", list(&mode.reported_hosts)),

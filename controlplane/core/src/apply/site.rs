@@ -2,6 +2,7 @@
 
 mod credential;
 mod peers;
+mod recovery;
 mod standby;
 mod takeover;
 

@@ -182,7 +182,10 @@ impl Transaction<'_> {
         // A host's listing can arrive just after the restore was accepted. A guest that runs by then
         // is left alone.
         let seen = part.vm.and_then(|vm| self.vm(vm)?.status.seen.as_ref());
-        if self.recovery_mode.is_some() || seen.is_none_or(|it| it.state != VmState::Running) {
+        let host = part.vm.and_then(|vm| self.vm(vm)?.status.host);
+        if host.is_some_and(|host| self.is_recovering(host))
+            || seen.is_none_or(|it| it.state != VmState::Running)
+        {
             self.repeat_deletion(part.id);
         }
         if let Some(vm) = part.vm.filter(|_| part.kind == TrashKind::OldCopy) {

@@ -278,12 +278,9 @@ impl Transaction<'_> {
     pub(crate) fn assign_host(&mut self, id: VmId, host_id: HostId) -> Option<String> {
         let copied_at = self.promote_replica(id, host_id);
         self.pin_for_start(id, host_id);
-        // Unlike a counter, the clock does not go back when a control-plane backup is restored.
-        // A VM that is restored with its id must also outrank itself from before a correction.
-        let now_ms = self.clock.0.max(self.clock_peak.map_or(0, |peak| peak.0 + 1));
+        self.raise_epoch(id);
         self.update_vm(id, |status| {
             (status.host, status.former_site) = (Some(host_id), None);
-            status.epoch = now_ms.max(status.epoch + 1);
             (status.lease_generation, status.hardware_revision) = (Generation(0), Generation(0));
             status.arrival_revision = Generation(0);
         });
@@ -294,6 +291,14 @@ impl Transaction<'_> {
         self.touch(id);
         self.touch_replica_hosts(id);
         copied_at
+    }
+
+    /// Makes the record of a VM outrank all of its earlier copies.
+    pub(crate) fn raise_epoch(&mut self, id: VmId) {
+        // Unlike a counter, the clock does not go back when a control-plane backup is restored.
+        // A VM that is restored with its id must also outrank itself from before a correction.
+        let now_ms = self.clock.0.max(self.clock_peak.map_or(0, |peak| peak.0 + 1));
+        self.update_vm(id, |status| status.epoch = now_ms.max(status.epoch + 1));
     }
 
     /// Records that an operator started or stopped a VM directly on its host, with `novacron

@@ -58,6 +58,13 @@ pub(super) fn host_without_lease(_: &Survey<'_>, host: &Host) -> Option<String> 
         .then(|| format!("{host} has no lease, and keeps its HA VMs off"))
 }
 
+/// The recovery mode of the whole cluster has a condition of its own.
+pub(super) fn host_awaited(survey: &Survey<'_>, host: &Host) -> Option<String> {
+    (host.is_awaited() && survey.state.recovery_mode().is_none()).then(|| {
+        format!("site {} stays in recovery mode until {host} has reported", host.site_name())
+    })
+}
+
 pub(super) fn host_in_maintenance(survey: &Survey<'_>, host: &Host) -> Option<String> {
     let connectivity = host.status.connectivity;
     let is_away = matches!(connectivity, Connectivity::Disconnected | Connectivity::Down);

@@ -109,6 +109,8 @@ impl State {
             format!("too few hosts of the site answer {host} to vote on its failure")
         } else if needs_witness && !host.is_connected() {
             "a site of two hosts needs the uplink to fail over".to_owned()
+        } else if needs_witness && !host.is_reconciled() {
+            "a site of two hosts does not fail over in recovery mode".to_owned()
         } else {
             let standby = standby.filter(|it| it.status.lease.unready.contains(&vm.meta.id))?;
             format!("its standby {standby} lacks its image or replica, or cannot start VMs")
@@ -156,6 +158,7 @@ impl State {
         let silent =
             lease.unreachable.iter().find_map(|id| self.host(*id).filter(|it| it.is_connected()));
         match host.status.connectivity {
+            _ if host.is_awaited() => Some("it has not reported since the restore".to_owned()),
             Connectivity::Connected if lease.lacks_lease => {
                 Some("it has no lease, so its HA VMs are off".to_owned())
             }

@@ -74,6 +74,8 @@ pub enum FilterReason {
     /// The host has not reported its VMs since the control plane was restored.
     #[error("it has not reported its VMs since the cluster was restored")]
     ResyncPending,
+    #[error("its site is in recovery mode after a restore")]
+    SiteRecovering,
     /// The control plane was restored from a backup, and some hosts have not reported their VMs
     /// since. The VM may already be running on one of them.
     #[error("the VM may be running on a host that has not reported its VMs since the restore")]
@@ -396,6 +398,8 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
     reasons.extend(rules::taint_conflicts(vm, host).map(FilterReason::Rule));
     if host.status.needs_resync {
         reasons.push(FilterReason::ResyncPending);
+    } else if host.status.recovery.is_some() {
+        reasons.push(FilterReason::SiteRecovering);
     }
     let Some(inventory) = &host.status.inventory else {
         reasons.push(FilterReason::NoInventory);

@@ -28,7 +28,7 @@ use crate::state::State;
 pub fn requests(state: &State) -> Vec<(ClusterId, MoveRequest)> {
     let moving = state.cluster_moves().filter_map(|(vm, moving)| {
         // After a restore of the control plane, the record may be outdated.
-        let host = state.host_of(vm).filter(|host| !host.status.needs_resync)?;
+        let host = state.host_of(vm).filter(|host| host.is_reconciled())?;
         let step = match &moving.phase {
             MovePhase::Preparing(mappings) => MoveStep::Prepare(offer(vm, host, mappings)),
             MovePhase::HandedOver { to, .. } => MoveStep::Commit { host: to.to },

@@ -188,8 +188,7 @@ impl FleetController {
         });
         let revoked = self.sites.revoked(&known).filter(|_| known.disarmed().is_none());
         // After a restore, the list of a host's VMs may be outdated until it has reported.
-        let is_known =
-            |host: &&Host| !host.status.needs_resync && !withheld.contains(&host.meta.id);
+        let is_known = |host: &&Host| host.is_reconciled() && !withheld.contains(&host.meta.id);
         let lost: Vec<&Host> = down.chain(revoked).filter(is_known).collect();
         // Nothing stops a standby host from claiming the VMs of a host that is only said to be down.
         let is_down = |host: &Host| host.status.connectivity == Connectivity::Down;
@@ -354,7 +353,7 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
 /// complete or blocked. A migration waits while the desired state of either host is `withheld`.
 fn drains(state: &State, at: Timestamp, withheld: &BTreeSet<HostId>) -> Vec<Command> {
     let mut commands = Vec::new();
-    for host in state.hosts_with(&HostKey::Draining) {
+    for host in state.hosts_with(&HostKey::Draining).filter(|it| it.status.recovery.is_none()) {
         let Some(drain) = &host.status.drain else { continue };
         match drain::next(state, host, drain) {
             DrainStep::Wait => {}
@@ -377,6 +376,9 @@ fn drains(state: &State, at: Timestamp, withheld: &BTreeSet<HostId>) -> Vec<Comm
 /// Returns commands that give the VMs of replaced hosts their missing disks.
 fn disk_recoveries(state: &State) -> impl Iterator<Item = Command> {
     state.resources.vms.with_key(&VmKey::RecoversDisks).filter_map(|vm| {
+        if vm.status.host.is_some_and(|host| state.is_recovering(host)) {
+            return None;
+        }
         let (from, expected) =
             (missing_disks::obvious_source(state, vm)?, Some(vm.meta.generation));
         Some(VmCommand::Recover { vm: vm.meta.id, from, operation: None, expected }.into())

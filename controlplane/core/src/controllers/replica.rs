@@ -99,11 +99,8 @@ impl ReplicaPlacer {
     }
 
     fn is_due(&self, now: Duration, state: &State, vm: &Vm, is_misplaced: bool) -> bool {
-        let is_known = vm
-            .status
-            .host
-            .and_then(|host| state.host(host))
-            .is_some_and(|it| !it.status.needs_resync);
+        let is_known =
+            vm.status.host.and_then(|host| state.host(host)).is_some_and(Host::is_reconciled);
         let is_migrating = vm.status.migration.is_some() || vm.status.cluster_move.is_some();
         if !is_known || is_migrating || vm.status.target == TargetState::Absent {
             return false;

@@ -26,6 +26,7 @@ use novacron_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::resources::restore::HostRecovery;
 use crate::store::{Object, Spec};
 
 /// The cordon of a host that reboots. Other cordons stay after the reboot.
@@ -223,6 +224,9 @@ pub struct HostStatus {
     /// Whether the host has yet to report its VMs after a control-plane restore. It receives no
     /// desired state until then.
     pub needs_resync: bool,
+    /// Set from a restore until the host's site has left recovery mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<HostRecovery>,
     /// Whether the host has rejoined since its last inventory, and so may have lost its volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_reinstalled: bool,
@@ -260,6 +264,7 @@ impl Default for HostStatus {
             key: None,
             allocated: ResourceUsage::default(),
             needs_resync: false,
+            recovery: None,
             may_be_reinstalled: false,
             drain: None,
             deleted: Vec::new(),

@@ -1,7 +1,7 @@
 //! Record of a restore from backup or a recovery from quorum loss.
 
-use imbl::{OrdSet, Vector};
-use novacron_protocol::{HostId, LogIndex, MemberId, Timestamp};
+use imbl::Vector;
+use novacron_protocol::{LogIndex, MemberId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Record of the latest restore from backup or recovery from quorum loss. Changes missing from the
@@ -38,9 +38,16 @@ pub struct RecoveryMode {
     pub differences: Vector<String>,
     /// Number of further differences.
     pub omitted: u32,
-    /// The hosts that have reported without any records. They confirm none of the backup's VMs.
-    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
-    pub(crate) reinstalled_hosts: OrdSet<HostId>,
+}
+
+/// What is known of a host that is in recovery mode, with its cluster or only with its site.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRecovery {
+    /// Whether the host has reported without any records. It confirms none of the backup's VMs.
+    pub(crate) is_reinstalled: bool,
+    /// Whether the host was confirmed down since the restore. One that is down in the backup may have
+    /// returned after that.
+    pub(crate) is_confirmed_down: bool,
 }
 
 impl RecoveryMode {

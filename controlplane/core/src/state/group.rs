@@ -91,7 +91,7 @@ impl State {
             let (membership, host) = (vm.status.group.as_deref()?, self.host_of(vm));
             let is_deleted = vm.status.target == TargetState::Absent;
             // Until its host has resynced, a restored record can lack a protection or a disk.
-            let status = match host.is_some_and(|it| it.is_connected() && it.status.needs_resync) {
+            let status = match host.is_some_and(|it| it.is_connected() && !it.is_reconciled()) {
                 true => VmStatus::Unknown,
                 false => vm.display_status(&vm.observed(host)),
             };

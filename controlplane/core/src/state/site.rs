@@ -79,7 +79,20 @@ impl State {
     /// Whether the leader acknowledges a heartbeat of `host`, which has the desired set `generation`.
     /// The host then counts on the control plane as its witness, and to know of any takeover.
     pub fn acknowledges(&self, host: &Host, generation: Generation) -> bool {
-        generation >= host.status.fence && !host.status.needs_resync && self.recovery_mode.is_none()
+        generation >= host.status.fence && host.is_reconciled() && self.recovery_mode.is_none()
+    }
+
+    /// Whether `host` is in recovery mode, and so has had no orders since a restore.
+    pub(crate) fn is_recovering(&self, host: HostId) -> bool {
+        self.recovery_mode.is_some()
+            || self.host(host).is_some_and(|host| host.status.recovery.is_some())
+    }
+
+    /// Finds a host whose report `site` needs to leave recovery mode. A site without voters has had no
+    /// failover, and needs none.
+    pub(crate) fn awaited_host(&self, site: &str) -> Option<&Host> {
+        self.site_voters(site).first()?;
+        self.hosts_in_site(site).find(|host| host.is_awaited())
     }
 
     /// Whether `host` may propose or report a change to the lease of `holder`.
@@ -133,7 +146,7 @@ impl State {
         vm: VmId,
         taken: &Ownership,
     ) -> Option<TakeoverNews> {
-        let is_resynced = |id| self.host(id).filter(|host| !host.status.needs_resync);
+        let is_resynced = |id| self.host(id).filter(|host| host.is_reconciled());
         let host = is_resynced(reporter).filter(|_| self.recovery_mode.is_none())?;
         if taken.takeover.is_none() || taken.epoch > EPOCH_MAX || taken.host == taken.standby {
             return None;
@@ -218,6 +231,18 @@ impl Host {
     /// Whether this host is one of [`State::hosts_in_site`].
     pub fn is_in_site(&self, name: &str) -> bool {
         self.site_name() == name && self.cloud().is_none()
+    }
+
+    /// Whether the records of this host's VMs are final after the last restore, if there was one.
+    pub(crate) fn is_reconciled(&self) -> bool {
+        !self.status.needs_resync && self.status.recovery.is_none()
+    }
+
+    /// Whether this host keeps its site in recovery mode. A witness host has no VMs to report.
+    pub fn is_awaited(&self) -> bool {
+        self.status.needs_resync
+            && self.status.recovery.is_some_and(|it| !it.is_confirmed_down)
+            && !self.is_witness()
     }
 
     /// Returns the host's rack within its site, which is its label `rack`.

@@ -23,6 +23,7 @@ pub(crate) mod restores;
 mod schedules;
 mod site_credentials;
 mod site_members;
+mod site_recovery;
 mod site_repositories;
 mod site_voters;
 mod sites;

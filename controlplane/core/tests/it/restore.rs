@@ -65,7 +65,7 @@ fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
 
 /// Simulates host `n` reporting its VMs after the control plane was restored from a backup. `held`
 /// is the desired state that the host had saved before the restore.
-fn resync(lab: &mut Fixture, n: u128, held: &DesiredSet) {
+pub(crate) fn resync(lab: &mut Fixture, n: u128, held: &DesiredSet) {
     lab.apply(HostCommand::ResyncVms { host: host(n), held: states_of(held) }).unwrap();
     let vms = held.vms.iter().map(|vm| vm.id).collect();
     lab.apply(HostCommand::FinishResync { host: host(n), generation: held.generation, vms })

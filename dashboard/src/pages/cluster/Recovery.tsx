@@ -9,7 +9,7 @@ function RecoveryMode({ mode }: { mode: Schema<"RecoveryModeView"> }) {
   return (
     <Card
       title="Recovery mode"
-      description={`The cluster was restored to its state of ${mode.state_at}. HA VMs stay off, and no VM can be changed.`}
+      description={`The cluster was restored to its state of ${mode.state_at}. VMs keep running, but cannot be changed.`}
       actions={
         <Button needs={["write", "members"]} onClick={() => setForce(false)}>
           Accept
@@ -92,9 +92,17 @@ export function Recovery() {
   const query = useApi("/api/v1/cluster/recovery");
   return (
     <Loaded query={query}>
-      {({ mode, has_key }) => (
+      {({ mode, has_key, awaited_hosts = [] }) => (
         <>
           {mode && <RecoveryMode mode={mode} />}
+          {awaited_hosts.length > 0 && (
+            <Card
+              title="Sites in recovery mode"
+              description="A site's VMs cannot be changed until each of its hosts has reported or is confirmed down."
+            >
+              <p>Hosts that have not reported: {awaited_hosts.join(", ")}</p>
+            </Card>
+          )}
           <RecoveryKey isSet={has_key} />
         </>
       )}

@@ -11,6 +11,10 @@ pub struct ClusterRecoveryView {
     pub has_key: bool,
     /// `null` unless the cluster was restored and no admin has accepted that yet.
     pub mode: Option<RecoveryModeView>,
+    /// The hosts whose sites stay in recovery mode, although the cluster has left it, until they have
+    /// reported or are confirmed down. Empty unless the caller may read all hosts.
+    #[serde(default)]
+    pub awaited_hosts: Vec<Name>,
 }
 
 /// How the hosts differ from the backup that was restored.
@@ -31,8 +35,8 @@ pub struct RecoveryModeView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AcceptRestore {
-    /// Whether to go on without the silent hosts. A VM that has failed over to one of them then
-    /// starts from its older disks.
+    /// Whether to go on without the silent hosts. Their sites stay in recovery mode, except for a default
+    /// site that had no HA VM.
     pub force: bool,
 }
 

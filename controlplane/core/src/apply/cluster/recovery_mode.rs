@@ -46,6 +46,33 @@ impl Transaction<'_> {
                  differences`, then run `novacron cluster accept`"
             ));
         }
+        self.check_site_recovery(command)
+    }
+
+    /// Refuses to change a VM whose record another host of its site may yet replace.
+    fn check_site_recovery(&self, command: &Command) -> Result<(), Rejection> {
+        let Command::Vm(command) = command else { return Ok(()) };
+        let id = match command {
+            VmCommand::Clone { source: vm, .. }
+            | VmCommand::SetSpec { vm, .. }
+            | VmCommand::SetTarget { vm, .. }
+            | VmCommand::Migrate { vm, .. }
+            | VmCommand::Rename { vm, .. }
+            | VmCommand::Repin { vm, .. }
+            | VmCommand::MoveDisks { vm, .. }
+            | VmCommand::Recover { vm, .. } => Some(*vm),
+            VmCommand::RestoreInPlace { backup, .. } => {
+                self.backup(*backup).map(|it| it.spec.origin.vm)
+            }
+            _ => None,
+        };
+        let Some(vm) = id.and_then(|id| self.vm(id)) else { return Ok(()) };
+        if self.host_of(vm).is_some_and(|host| host.status.recovery.is_some()) {
+            return Err(conflict!(
+                "cannot change {vm}: its site is in recovery mode until all of its hosts have \
+                 reported or are confirmed down; see `novacron doctor`"
+            ));
+        }
         Ok(())
     }
 
@@ -67,8 +94,8 @@ impl Transaction<'_> {
                 host.meta.name
             ));
         }
-        self.protect_newer_replicas();
         self.recovery_mode = None;
+        self.end_recovery_of(self.hosts().map(|host| host.site_name().to_owned()).collect());
         for id in self.resources.hosts.ids() {
             self.touch_host(id);
         }

@@ -20,7 +20,7 @@ use crate::resources::actor::Actor;
 use crate::resources::event::EventKind;
 use crate::resources::image::ImageSpec;
 use crate::resources::operation::{OperationStatus, OperationSubject};
-use crate::resources::restore::{RecoveryMode, RestoreInfo};
+use crate::resources::restore::{HostRecovery, RecoveryMode, RestoreInfo};
 use crate::state::State;
 
 /// Parameters of [`State::restored`].
@@ -123,8 +123,15 @@ impl Transaction<'_> {
         }
         let (lowest, now, is_from_0_2) = (Generation(self.applied.0), self.clock, self.is_from_0_2);
         for id in self.resources.hosts.ids() {
+            // A recovery from the loss of quorum needs no acceptance, but may have missed failovers too.
+            let is_held = self.host(id).is_some_and(|host| {
+                host.cloud().is_none()
+                    && (self.recovery_mode.is_some()
+                        || !self.site_voters(host.site_name()).is_empty())
+            });
             self.update_host(id, |status| {
                 status.needs_resync = true;
+                status.recovery = is_held.then(HostRecovery::default);
                 status.generation = status.generation.next().max(lowest);
                 status.accepted = Generation(0);
                 if is_from_0_2 {

@@ -34,6 +34,9 @@ impl Transaction<'_> {
             host.status.connectivity = Connectivity::Down;
             host.status.connectivity_since = self.clock;
         }
+        if let Some(recovery) = &mut host.status.recovery {
+            recovery.is_confirmed_down = true;
+        }
         host.status.given_up = vms == FailoverScope::All;
         let which = match vms {
             FailoverScope::Protected => "its protected VMs",

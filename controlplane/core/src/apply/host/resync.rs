@@ -22,6 +22,7 @@ use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{HostKey, HostSpec, HostStatus};
+use crate::resources::restore::HostRecovery;
 use crate::resources::site::Standby;
 use crate::resources::vm::disk_move::DiskMoveQueue;
 use crate::resources::vm::migration::{Migration, Phase};
@@ -66,6 +67,10 @@ impl Transaction<'_> {
         };
         self.put(host);
         self.set_inventory(id, inventory)?;
+        let is_held = self.host(id).filter(|it| it.cloud().is_none()).is_some_and(|host| {
+            self.recovery_mode.is_some() || self.awaited_host(host.site_name()).is_some()
+        });
+        self.update_host(id, |status| status.recovery = is_held.then(HostRecovery::default));
         let message =
             format!("host {name} re-registered: it joined after the restored backup was taken");
         self.record_difference(&message);
@@ -95,8 +100,7 @@ impl Transaction<'_> {
     /// Imports one record, or sets its disks aside. A copy that is neither would be forgotten.
     fn resync_vm(&mut self, host: HostId, held: &DesiredVm, state: VmState) {
         let known = self.vm(held.id).filter(|_| !self.is_from_0_2).cloned();
-        // Hosts act on nothing in recovery mode, so a later report can still take a copy back.
-        let is_revocable = self.recovery_mode.is_some();
+        let is_revocable = self.is_revocable(host, held.id);
         if self.is_newer_on_host(host, held, state) {
             self.import_vm(host, held);
             let Some(known) = known else { return };
@@ -123,6 +127,13 @@ impl Transaction<'_> {
         if is_outdated || is_idle || (is_revocable && is_unused) {
             self.release_stale_copy(host, held.clone());
         }
+    }
+
+    /// Whether a report of `host` can still take the VM `id` from its recorded host. Hosts act on
+    /// nothing in recovery mode.
+    fn is_revocable(&self, host: HostId, id: VmId) -> bool {
+        let recorded = self.vm(id).and_then(|vm| vm.status.host);
+        self.is_recovering(host) && recorded.is_none_or(|other| self.is_recovering(other))
     }
 
     /// Removes the record of a VM that has left `host` since the backup.
@@ -192,9 +203,8 @@ impl Transaction<'_> {
     /// Tells `host` to move its copy of a VM to the trash, if the VM belongs to another
     /// host. A copy that `host` was already removing keeps its retention setting.
     fn release_stale_copy(&mut self, host: HostId, held: DesiredVm) {
-        let is_elsewhere = self
-            .vm(held.id)
-            .map_or(self.recovery_mode.is_some(), |vm| vm.hosts().all(|it| it != host));
+        let is_elsewhere =
+            self.vm(held.id).map_or(self.is_recovering(host), |vm| vm.hosts().all(|it| it != host));
         if is_elsewhere {
             self.set_copy_aside(host, held);
         }
@@ -291,8 +301,11 @@ impl Transaction<'_> {
                 self.change_replicas(id, |replicas| replicas.unconfirmed_sender = None);
                 continue;
             };
-            if self.check_needs_resync(host).is_ok() {
-                // A host gets no order to send until it has reported.
+            let is_waiting = self.host(host).is_some_and(|it| {
+                it.status.needs_resync || (self.recovery_mode.is_none() && !it.is_reconciled())
+            });
+            if is_waiting {
+                // A host gets no order to send until it and its site have reported.
                 continue;
             }
             let sender = self.host_name(vm.status.replicas.unconfirmed_sender);
@@ -332,9 +345,9 @@ impl Transaction<'_> {
         if generation == Generation(0) {
             self.suspect_reinstall(host_id);
             self.suspect_lost_placements();
-            if let Some(mode) = &mut self.recovery_mode {
-                mode.reinstalled_hosts.insert(host_id);
-            }
+            self.update_host(host_id, |status| {
+                status.recovery.iter_mut().for_each(|it| it.is_reinstalled = true);
+            });
         }
         self.update_host(host_id, |status| status.needs_resync = false);
         let deletions =
@@ -392,14 +405,14 @@ impl Transaction<'_> {
         let Some(known) = self.vm(held.id) else {
             return self.resources.vms.len() < VMS_MAX
                 && (!(held.target == TargetState::Absent && state == VmState::Absent)
-                    || self.is_lost_deletion(held));
+                    || self.is_lost_deletion(host, held));
         };
         // A VM is also preparing at each start, and while a copy becomes its disks.
         let has_data =
             !self.is_from_0_2 && (held.disks_created || held.origin != DiskOrigin::Image);
         // The host to which an HA VM has failed over starts it without another order, and its former
         // host may already have removed its copy.
-        let has_failed_over = self.recovery_mode.is_some()
+        let has_failed_over = self.is_revocable(host, held.id)
             && !self.is_from_0_2
             && held.spec.ha.fails_over()
             && (held.epoch > known.status.epoch || known.status.is_stale_copy);
@@ -408,7 +421,7 @@ impl Transaction<'_> {
         match known.status.host {
             Some(same) if same == host => held.revision > known.status.revision,
             // The VM failed over to `host` before it was deleted.
-            Some(_) if self.is_lost_deletion(held) && held.epoch > known.status.epoch => true,
+            Some(_) if self.is_lost_deletion(host, held) && held.epoch > known.status.epoch => true,
             // The VM belongs to another host, and `host` is only deleting its outdated copy.
             // Copying its target state, `Absent`, into the cluster state would delete the real VM.
             Some(_) if held.target == TargetState::Absent => false,
@@ -421,12 +434,14 @@ impl Transaction<'_> {
                 is_there && self.check_needs_resync(other).is_ok()
             }
             // Each failover raises the epoch. After recovery mode, the older disks may be in use.
-            Some(_) if self.recovery_mode.is_some() && held.epoch != known.status.epoch => {
+            Some(_) if self.is_revocable(host, held.id) && held.epoch != known.status.epoch => {
                 is_there && held.epoch > known.status.epoch
             }
             Some(other) => {
-                let is_unconfirmed = self.host(other).is_none_or(|host| host.status.needs_resync)
-                    || self.recovery_mode.iter().any(|it| it.reinstalled_hosts.contains(&other));
+                let is_unconfirmed = self.host(other).is_none_or(|host| {
+                    host.status.needs_resync
+                        || host.status.recovery.is_some_and(|it| it.is_reinstalled)
+                });
                 let was_given = migration_of(held).is_none()
                     && known
                         .status
@@ -442,8 +457,8 @@ impl Transaction<'_> {
 
     /// Whether `held`, reported in recovery mode, is a user's deletion of a VM. The order to remove an
     /// outdated copy looks the same, but never says that the host has the VM's data.
-    fn is_lost_deletion(&self, held: &DesiredVm) -> bool {
-        self.recovery_mode.is_some()
+    fn is_lost_deletion(&self, host: HostId, held: &DesiredVm) -> bool {
+        self.is_revocable(host, held.id)
             && held.target == TargetState::Absent
             && (held.trash.is_some() || held.retention == DiskRetention::Volumes)
             && (held.disks_created || held.origin != DiskOrigin::Image)
@@ -558,7 +573,7 @@ impl Transaction<'_> {
         if has_other_disks && held.origin != DiskOrigin::Replica && !self.is_from_0_2 {
             self.set_replica_aside(held.id);
         }
-        if self.is_lost_deletion(held) {
+        if self.is_lost_deletion(host_id, held) {
             // The host cannot confirm a new revision in recovery mode. The record therefore stays,
             // and a former host that reports later cannot bring the VM back with older disks.
             self.touch(held.id);

@@ -174,7 +174,7 @@ impl Transaction<'_> {
         let may_delete = group.spec.delete_disks
             && vm.spec.disks.iter().all(|disk| from_template(&disk.name))
             && vm.volumes().next().is_none()
-            && self.host_of(vm).is_none_or(|host| host.is_connected() && !host.status.needs_resync);
+            && self.host_of(vm).is_none_or(|host| host.is_connected() && host.is_reconciled());
         let action =
             VmAction::Delete { keep_disks: vm.has_disks() && !may_delete, purge: !vm.has_disks() };
         let operation = self.instance_operation(id);

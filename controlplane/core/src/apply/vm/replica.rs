@@ -86,8 +86,7 @@ impl Transaction<'_> {
         // displaces: a recovery may have passed that one over.
         for other in before.iter().map(|replica| replica.host).filter(|other| *other != host) {
             let is_dropped = self.vm(id).is_some_and(|vm| vm.status.replicas.on(other).is_none());
-            let is_unverified =
-                self.recovery_mode.is_some() || self.check_needs_resync(other).is_ok();
+            let is_unverified = self.is_recovering(other) || self.check_needs_resync(other).is_ok();
             if is_dropped && is_unverified && !self.is_from_0_2 {
                 self.retain_replica(other, id);
             }

@@ -74,5 +74,8 @@ fn view(ctx: &RequestContext, state: &State) -> ClusterRecoveryView {
             differences,
         }
     });
-    ClusterRecoveryView { has_key: state.recovery_key().is_some(), mode }
+    let is_shown = mode.is_none() && may_read(AccessKind::Hosts);
+    let awaited = state.hosts().filter(|host| is_shown && host.is_awaited());
+    let awaited_hosts = awaited.map(|host| host.meta.name.clone()).collect();
+    ClusterRecoveryView { has_key: state.recovery_key().is_some(), mode, awaited_hosts }
 }

@@ -1,0 +1,79 @@
+//! A site that is offline while the control plane is restored, and the restore accepted.
+
+use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmAction, VmCommand};
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::{DiskRetention, HaPolicy, StopMode, TargetState, VmState};
+use novacron_protocol::wire::desired::DesiredSet;
+
+use super::site_voters::VotingSite;
+use crate::fixture::{Fixture, host, new_vm, vm};
+use crate::restore::{restored, resync};
+
+/// Restores a backup in which host 1 runs an HA VM, host 2 is its peer and host 3 is in another site.
+/// Returns the sets of the first two after a later failover that host 1 has missed.
+fn restored_before_a_failover() -> (Fixture, DesiredSet, DesiredSet) {
+    let mut lab = VotingSite::new(2).lab;
+    let mut new = new_vm(1, "till");
+    new.spec.ha = HaPolicy::Recreate;
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    lab.add_host(3, 8, 8);
+    let (mut after, stale) = (restored(&lab.state), lab.state.desired_set(host(1)).unwrap());
+    resync(&mut after, 3, &lab.state.desired_set(host(3)).unwrap());
+
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let generation = lab.state.host(host(1)).unwrap().status.generation;
+    let moves = vec![(vm(1), Some(host(2)))];
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    (after, stale, lab.state.desired_set(host(2)).unwrap())
+}
+
+fn assert_is_set_aside(lab: &Fixture, n: u128) {
+    let copy = lab.state.desired_set(host(n)).unwrap().vms.remove(0);
+    assert_eq!((copy.target, copy.retention), (TargetState::Absent, DiskRetention::All));
+}
+
+#[test]
+fn newer_copy_wins_whichever_host_of_a_late_site_reports_first() {
+    for is_stale_first in [true, false] {
+        let (mut lab, stale, newer) = restored_before_a_failover();
+        let [first, second] =
+            if is_stale_first { [(1, stale), (2, newer)] } else { [(2, newer), (1, stale)] };
+        resync(&mut lab, first.0, &first.1);
+        assert_eq!(lab.state.desired_set(host(first.0)), None);
+        assert!(lab.state.desired_set(host(3)).is_some(), "other sites do not wait");
+        let refused = lab.act(1, VmAction::Stop(StopMode::Force), 50).unwrap_err();
+        assert!(refused.to_string().contains("its site is in recovery mode"), "{refused}");
+
+        resync(&mut lab, second.0, &second.1);
+        assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
+        assert_is_set_aside(&lab, 1);
+        lab.act(1, VmAction::Stop(StopMode::Force), 51).unwrap();
+    }
+}
+
+#[test]
+fn host_that_was_confirmed_down_does_not_reclaim_its_vm() {
+    let (mut lab, stale, newer) = restored_before_a_failover();
+    resync(&mut lab, 1, &stale);
+    lab.apply(HostCommand::ConfirmDown { host: host(2), vms: FailoverScope::Protected }).unwrap();
+    let set = lab.state.desired_set(host(1)).unwrap();
+    assert!(set.vms[0].epoch > newer.vms[0].epoch);
+    assert!(set.site.unwrap().peer(host(2)).unwrap().fence > newer.generation);
+
+    resync(&mut lab, 2, &newer);
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(1)));
+    assert_is_set_aside(&lab, 2);
+}
+
+#[test]
+fn removing_the_silent_host_ends_the_wait() {
+    let (mut lab, stale, _) = restored_before_a_failover();
+    resync(&mut lab, 1, &stale);
+    lab.now += 60;
+    lab.apply(HostCommand::RemoveLost { host: host(2) }).unwrap();
+    assert!(lab.state.desired_set(host(1)).is_some());
+}
