@@ -85,6 +85,10 @@ impl TestCase {
             let span = faults::site::WARM_UP..PLANNED;
             faults::site::add_power_faults(&mut faults, &mut rng, span, hosts);
         }
+        if limits.scenario == Scenario::Site && seed % 8 == 2 {
+            let span = faults::site::WARM_UP..PLANNED;
+            faults::site::add_offline_restores(&mut faults, &mut rng, span, hosts);
+        }
         let has_shared_pool =
             seed % 5 == 4 && matches!(limits.scenario, Scenario::Cluster | Scenario::Federation);
         for fault in faults.iter_mut().filter(|it| has_shared_pool && it.number.is_multiple_of(2)) {
@@ -134,6 +138,12 @@ impl TestCase {
     /// Whether the site scenario's hosts have BMCs and a UPS.
     pub fn has_bmcs_and_ups(&self) -> bool {
         has_bmcs_and_ups(self.seed)
+    }
+
+    /// Whether the site scenario's admin accepts a restore without waiting for the hosts, as in a fleet
+    /// where some site is always offline.
+    pub fn forces_restores(&self) -> bool {
+        self.seed % 8 < 4
     }
 
     /// This test case with a different duration.

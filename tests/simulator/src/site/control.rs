@@ -223,7 +223,7 @@ impl SiteWorld {
         let (state, active) = (self.control.state.clone(), self.active.clone());
         let wants = |fault| active.contains(&FaultKind::Site(fault));
         if state.recovery_mode().is_some() {
-            self.apply(ClusterCommand::AcceptRestore { force: false });
+            self.apply(ClusterCommand::AcceptRestore { force: self.case.forces_restores() });
             return;
         }
         match (wants(SiteFault::Disarmed), state.disarmed()) {
@@ -246,7 +246,10 @@ impl SiteWorld {
                 (vm_id(index), OperationId::from_uuid(self.rng.uuid()), None);
             let set = |action| VmCommand::SetTarget { vm, action, operation, expected };
             let Some(known) = state.vm(vm) else {
-                self.apply(VmCommand::Create(new_vm(index, operation)));
+                // A host that has yet to report may have the VM, and an id is never used twice.
+                if !state.hosts().any(|host| host.status.needs_resync) {
+                    self.apply(VmCommand::Create(new_vm(index, operation)));
+                }
                 continue;
             };
             let recovery =

@@ -62,9 +62,6 @@ pub enum SiteFault {
 
 /// Generates faults in bursts. In most runs, the site has time to recover between some of them.
 pub fn plan(rng: &mut SimRng, span: Range<Duration>, hosts: usize) -> Vec<Fault> {
-    let seconds = |rng: &mut SimRng, range: Range<u64>| {
-        rng.duration(Duration::from_secs(range.start)..Duration::from_secs(range.end))
-    };
     let sorts = Vec::from_iter((0..KINDS).filter(|_| rng.chance(500)));
     let (calm_permille, mut faults, mut at) = ([0, 500, 900][rng.index(3)], Vec::new(), span.start);
     while at < span.end && !sorts.is_empty() {
@@ -93,9 +90,6 @@ pub fn add_power_faults(
     span: Range<Duration>,
     hosts: usize,
 ) {
-    let seconds = |rng: &mut SimRng, range: Range<u64>| {
-        rng.duration(Duration::from_secs(range.start)..Duration::from_secs(range.end))
-    };
     let mut add = |at: Duration, until: Duration, kind: FaultKind| {
         let number = faults.len();
         faults.push(Fault { number, at, until, kind });
@@ -125,6 +119,37 @@ pub fn add_power_faults(
         }
         at = until.max(on_at) + seconds(rng, 40..120);
     }
+}
+
+/// Adds restores of a backup from before a failover. The site is offline at the restore, and its hosts
+/// report one by one.
+pub fn add_offline_restores(
+    faults: &mut Vec<Fault>,
+    rng: &mut SimRng,
+    span: Range<Duration>,
+    hosts: usize,
+) {
+    let mut add = |at: Duration, until: Duration, kind: FaultKind| {
+        let number = faults.len();
+        faults.push(Fault { number, at, until, kind });
+    };
+    let mut at = span.start + seconds(rng, 0..60);
+    while at < span.end {
+        let (host, off_at) = (rng.index(hosts), at + seconds(rng, 1..5));
+        let offline_at = off_at + seconds(rng, 0..25);
+        let restored_at = offline_at + seconds(rng, 1..10);
+        add(at, restored_at, FaultKind::ClusterRestored);
+        add(off_at, off_at + seconds(rng, 8..50), FaultKind::HostPowerCut { host });
+        for host in 0..hosts {
+            let cut = FaultKind::Site(SiteFault::UplinkCut { host: Some(host) });
+            add(offline_at, restored_at + seconds(rng, 0..25), cut);
+        }
+        at = restored_at + seconds(rng, 70..150);
+    }
+}
+
+fn seconds(rng: &mut SimRng, range: Range<u64>) -> Duration {
+    rng.duration(Duration::from_secs(range.start)..Duration::from_secs(range.end))
 }
 
 const KINDS: u64 = 22;
