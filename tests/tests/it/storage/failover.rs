@@ -90,11 +90,12 @@ mod long {
             };
             lab.fleet().wait_protected("db", LIMIT)?;
             signal(Signal::STOP);
+            // The news of the failover would wait in the sockets of the suspended agent.
+            lab.network.cut(number)?;
             wait::for_true("the new host to be locked out", LIMIT, || {
                 Ok(CounterVm::host(lab)? == new && run(lab, "vm show db")?.contains("its lock"))
             })?;
             // The old host wakes without learning of the failover, and still has the lock.
-            lab.network.cut(number)?;
             signal(Signal::CONT);
             (0..10).try_for_each(|_| vm.await_write(lab, old))?;
             ensure!(vm.values(lab, new, "FOUND")?.is_empty(), "the guest runs twice");
