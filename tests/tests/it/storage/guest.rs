@@ -86,6 +86,10 @@ fn disk_operations(lab: &Lab, pool: &str) -> Result<()> {
     let deleted = trash::entry(lab, "db", TrashKind::Vm)?.id;
     run(lab, &format!("trash restore {deleted} --start"))?;
     assert_eq!(read(lab, "db")?, "twosix");
+    // A shared pool is listed periodically, and the next deletion makes a volume of the same name.
+    wait::for_true("the volume to become a disk again", LIMIT, || {
+        Ok(!lab.cli().run_line("volume list")?.contains("db-kept"))
+    })?;
     run(lab, "vm delete db")?;
     for volume in ["db-kept", "db-data", "twin-data"] {
         wait_volume(lab, volume)?;
