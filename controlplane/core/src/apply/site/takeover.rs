@@ -117,10 +117,7 @@ impl Transaction<'_> {
             _ if ownership.has_disks => (DiskOrigin::Image, true, None),
             _ if vm.spec.replicate.is_some() => (DiskOrigin::Replica, false, None),
             Some(restore) => {
-                let mut restore = restore.for_takeover(id, ownership.epoch);
-                // The former host sets its copy aside in the epoch of the takeover.
-                restore.lost_disks = Some((ownership.standby, ownership.epoch));
-                (DiskOrigin::Backup, false, Some(restore.into()))
+                (DiskOrigin::Backup, false, Some(restore.for_takeover(id, ownership.epoch).into()))
             }
             None => (DiskOrigin::Image, has_shared_disks, None),
         };

@@ -185,13 +185,15 @@ impl Transaction<'_> {
     pub(crate) fn return_to_old_copy(&mut self, id: VmId) -> Option<()> {
         let status = &self.vm(id)?.status;
         let (former, epoch) = status.restore.as_ref()?.lost_disks?;
-        self.host(former).filter(|host| !host.has_leftover(id))?;
-        // Old copies never expire, so the host may also have outdated ones.
+        // Old copies never expire, so there may also be outdated ones. The copy that a takeover
+        // leaves behind has the epoch of that takeover.
         let copies = Vec::from_iter(self.trash.entries().filter(|it| {
-            (it.kind, it.vm, it.host()) == (TrashKind::OldCopy, Some(id), Some(former))
-                && it.parts.values().any(|part| part.epoch == Some(epoch))
+            let is_of = |epoch| it.parts.values().any(|part| part.epoch == Some(epoch));
+            (it.kind, it.vm) == (TrashKind::OldCopy, Some(id))
+                && (is_of(status.epoch) || (it.host() == Some(former) && is_of(epoch)))
         }));
         let [entry] = copies[..] else { return None };
+        self.host(entry.host()?).filter(|host| !host.has_leftover(id))?;
         let start = match status.target {
             TargetState::Running => StartPolicy::Start,
             _ => StartPolicy::LeaveStopped,
