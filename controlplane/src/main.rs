@@ -255,7 +255,9 @@ fn restore(
         "NO MEMBER OF THE LOST CLUSTER MAY RUN. Stop any that remain; their logs are obsolete."
     );
     println!("Users, hosts and tokens that were removed after the backup have been restored too.");
-    println!("HA VMs stay off until you review `novacron cluster differences` and accept them.");
+    println!(
+        "No VM can be changed until you review `novacron cluster differences` and accept them."
+    );
     print_next_steps(config_path);
     Ok(())
 }

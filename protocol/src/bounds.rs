@@ -158,7 +158,7 @@ crate::bounds! {
         description: line(0, limits::TEXT_LEN_MAX),
         time_zone: syntax::ANY.format("time-zone"),
         maintenance_windows: between(0, 8),
-        link_caps: line(1, limits::TEXT_LEN_MAX),
+        link_caps: line(1, limits::TEXT_LEN_MAX).format("link-caps"),
     } nested [failover, ups];
     FailoverTimers {
         lease as "lease_ms": between(limits::LEASE_MIN, limits::LEASE_MAX),

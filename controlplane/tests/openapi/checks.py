@@ -11,7 +11,7 @@ from hypothesis import strategies
 # The only excuses: rules between fields or objects, as patterns for "POINTER: MESSAGE".
 RULES = {
     "names another object, which must exist": [
-        r"there is no (image|metric|peer|pool|project|repository|role|secret|stored|user|volume) ",
+        r"there is no (image|metric|peer|pool|project|repository|role|secret|site|stored|user|volume) ",
         r"is not among the projects of|has no (network|default repository)|/role: role \S+ grants nothing",
         r"/source: cannot download|^/spec/token: invalid peer token",
     ],
@@ -65,6 +65,7 @@ FORMATS = {
     "ip-address": ["10.1.0.7", "fd01::7"],
     "ip-range": ["10.1.0.10-10.1.0.20", "10.1.0.5"],
     "label-matchers": ["host=h1", "vm!=a|b,site="],
+    "link-caps": ["2Mbit/s", "mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s"],
     "mailbox": ["ops@example.com", "Operations <ops@example.com>"],
     "metric-query": ["metric=novacron_host_cpus", "metric=novacron_vm_cpus&aggregate=sum"],
     "minisign-signature": [

@@ -22,7 +22,7 @@ pub(super) async fn show_recovery(mut ctx: RequestContext) -> ApiResult {
 
 /// End the recovery mode that follows a restore.
 ///
-/// Hosts then receive their desired state, HA VMs start, and the leader's schedules resume.
+/// Hosts then receive their desired state, and the leader's schedules resume.
 #[utoipa::path(post, path = "/api/v1/cluster/recovery/accept",
     request_body = AcceptRestore,
     responses((status = 200, description = "The state of recovery", body = ClusterRecoveryView)))]
