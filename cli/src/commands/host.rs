@@ -16,6 +16,7 @@ use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
 
 use super::scheduling::{cloud, rules};
 use super::{metrics, resource};
+use crate::commands::cluster;
 use crate::commands::federation::view as federated;
 use crate::commands::federation::view::ClusterScope;
 use crate::error::CliResult;
@@ -219,7 +220,16 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         }
         HostCommand::ConfirmDown { host, all } => {
             let vms = if all { LostVms::All } else { LostVms::Protected };
-            let host = client.post(&path(&host, "confirm-down")?, &ConfirmDown { vms })?;
+            let recovery = cluster::recovery::find(client);
+            let host =
+                client.post::<HostView>(&path(&host, "confirm-down")?, &ConfirmDown { vms })?;
+            let silent = recovery.map(|it| it.mode.map_or(it.awaited_hosts, |it| it.silent_hosts));
+            if silent.is_some_and(|hosts| hosts.contains(&host.view.meta.name)) {
+                return report(
+                    host,
+                    "down, but has not reported since the restore; its VMs wait for it, or for `novacron host delete --lost`",
+                );
+            }
             let which = if all { "all its running VMs" } else { "its HA VMs" };
             report(host, &format!("down; {which} start elsewhere"))
         }

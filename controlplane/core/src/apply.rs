@@ -94,8 +94,8 @@ impl State {
         let applied = tx.execute(&envelope.command);
         if applied.is_ok() {
             if let Some(before) = &site_inputs {
-                tx.resume_site_moves(before);
                 tx.review_recovering_sites(before);
+                tx.resume_site_moves(before);
             }
             tx.advance_queues();
             tx.update_pools();

@@ -3,6 +3,7 @@
 mod backups;
 mod page;
 mod power;
+mod recovery;
 mod witness;
 
 use std::fs;

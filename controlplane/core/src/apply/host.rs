@@ -101,12 +101,14 @@ impl Transaction<'_> {
     }
 
     /// Moves the hosts that were kept in their site for a standby host which has since connected, or
-    /// was confirmed down or removed.
+    /// was confirmed down or removed, or for a recovery mode that has ended.
     pub(crate) fn resume_site_moves(&mut self, before: &SiteInputs) {
-        let is_cut_off = |host: &Host| host.status.connectivity == Connectivity::Disconnected;
+        let is_obstacle = |host: &Host| {
+            host.status.connectivity == Connectivity::Disconnected || host.status.recovery.is_some()
+        };
         let changes = self.resources.hosts.changes_since(&before.hosts);
-        let settled =
-            changes.filter(|it| it.old.is_some_and(is_cut_off) && !it.new.is_some_and(is_cut_off));
+        let settled = changes
+            .filter(|it| it.old.is_some_and(is_obstacle) && !it.new.is_some_and(is_obstacle));
         let sites =
             BTreeSet::from_iter(settled.filter_map(|it| Some(it.old?.site_name().to_owned())));
         let hosts = sites.iter().flat_map(|site| self.hosts_in_site(site));

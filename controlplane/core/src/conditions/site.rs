@@ -158,7 +158,9 @@ impl State {
         let silent =
             lease.unreachable.iter().find_map(|id| self.host(*id).filter(|it| it.is_connected()));
         match host.status.connectivity {
-            _ if host.is_awaited() => Some("it has not reported since the restore".to_owned()),
+            _ if host.is_awaited() => {
+                Some("the site is in recovery mode until it reports".to_owned())
+            }
             Connectivity::Connected if lease.lacks_lease => {
                 Some("it has no lease, so its HA VMs are off".to_owned())
             }

@@ -105,7 +105,8 @@ fn restarts(state: &State, mut busy: BTreeSet<HostId>) -> Vec<Command> {
     let mut waiting: Vec<&Vm> = state.preempted().filter(is_waiting).collect();
     waiting.sort_by_key(|vm| Reverse(vm.spec.priority));
     let restart = |vm: &Vm| {
-        let host = state.host_of(vm).filter(|host| host.is_schedulable())?;
+        let host =
+            state.host_of(vm).filter(|host| host.is_schedulable() && host.is_reconciled())?;
         let fits = preemption::reasons_against_restart(state, vm).is_empty();
         (fits && busy.insert(host.meta.id))
             .then(|| VmCommand::RestartPreempted { vm: vm.meta.id }.into())

@@ -226,7 +226,7 @@ pub struct HostStatus {
     pub needs_resync: bool,
     /// Set from a restore until the host's site has left recovery mode.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub recovery: Option<HostRecovery>,
+    pub recovery: Option<Box<HostRecovery>>,
     /// Whether the host has rejoined since its last inventory, and so may have lost its volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_reinstalled: bool,
@@ -332,6 +332,11 @@ impl Host {
     /// Whether the host accepts further VMs, if it has room for them.
     pub fn is_schedulable(&self) -> bool {
         self.is_in_service() && !self.is_witness()
+    }
+
+    /// Whether this host has reported that it no longer has `vm`, which the records still assign to it.
+    pub(crate) fn has_disowned(&self, vm: VmId) -> bool {
+        self.status.recovery.as_ref().is_some_and(|it| it.departed.contains(&vm))
     }
 
     /// The other hosts that vote on this host's lease, by its last report.

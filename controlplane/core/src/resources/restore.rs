@@ -1,7 +1,9 @@
 //! Record of a restore from backup or a recovery from quorum loss.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use imbl::Vector;
-use novacron_protocol::{LogIndex, MemberId, Timestamp};
+use novacron_protocol::{HostId, LogIndex, MemberId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
 /// Record of the latest restore from backup or recovery from quorum loss. Changes missing from the
@@ -41,13 +43,17 @@ pub struct RecoveryMode {
 }
 
 /// What is known of a host that is in recovery mode, with its cluster or only with its site.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRecovery {
     /// Whether the host has reported without any records. It confirms none of the backup's VMs.
     pub(crate) is_reinstalled: bool,
     /// Whether the host was confirmed down since the restore. One that is down in the backup may have
     /// returned after that.
     pub(crate) is_confirmed_down: bool,
+    /// The VMs that have left the host since the backup. Their records stay until its peers have reported.
+    pub(crate) departed: BTreeSet<VmId>,
+    /// The awaited hosts from which it receives replicas of VMs that are its own in the backup.
+    pub(crate) senders: BTreeMap<VmId, HostId>,
 }
 
 impl RecoveryMode {

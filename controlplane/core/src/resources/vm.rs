@@ -509,8 +509,10 @@ impl Vm {
             let (state, reason) = (VmState::Stopped, format!("{host} is down"));
             return ObservedState::Known { state, at: host.status.connectivity_since, reason };
         }
-        let disconnected =
-            host.filter(|host| host.status.connectivity == Connectivity::Disconnected);
+        let disconnected = host.filter(|host| {
+            host.status.connectivity == Connectivity::Disconnected
+                || host.has_disowned(self.meta.id)
+        });
         match (&self.status.seen, disconnected) {
             (seen, Some(host)) => ObservedState::Unknown {
                 since: host.status.connectivity_since,

@@ -95,6 +95,12 @@ impl State {
             })
         };
         match activity {
+            A::SiteRecovering => when(
+                self.recovery_mode.is_none()
+                    && self.last_restore.is_some()
+                    && self.host_of(vm).is_some_and(|host| host.status.recovery.is_some()),
+                "cannot be changed while its site is in recovery mode; see `novacron cluster differences`",
+            ),
             A::OfferedToPeer
             | A::MigratingToPeer
             | A::ChangingCluster

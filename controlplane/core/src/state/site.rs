@@ -240,8 +240,9 @@ impl Host {
 
     /// Whether this host keeps its site in recovery mode. A witness host has no VMs to report.
     pub fn is_awaited(&self) -> bool {
+        let is_down = self.status.connectivity == Connectivity::Down;
         self.status.needs_resync
-            && self.status.recovery.is_some_and(|it| !it.is_confirmed_down)
+            && self.status.recovery.as_ref().is_some_and(|it| !(it.is_confirmed_down && is_down))
             && !self.is_witness()
     }
 

@@ -4,7 +4,8 @@ use novacron_protocol::backup::repository::MaintenanceTask;
 
 use crate::apply::transaction::Transaction;
 use crate::command::{
-    BackupCommand, Command, FederationCommand, HostCommand, RepositoryCommand, VmCommand,
+    BackupCommand, Command, FederationCommand, HostCommand, RepositoryCommand, TrashCommand,
+    VmCommand,
 };
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
@@ -46,32 +47,12 @@ impl Transaction<'_> {
                  differences`, then run `novacron cluster accept`"
             ));
         }
-        self.check_site_recovery(command)
-    }
-
-    /// Refuses to change a VM whose record another host of its site may yet replace.
-    fn check_site_recovery(&self, command: &Command) -> Result<(), Rejection> {
-        let Command::Vm(command) = command else { return Ok(()) };
-        let id = match command {
-            VmCommand::Clone { source: vm, .. }
-            | VmCommand::SetSpec { vm, .. }
-            | VmCommand::SetTarget { vm, .. }
-            | VmCommand::Migrate { vm, .. }
-            | VmCommand::Rename { vm, .. }
-            | VmCommand::Repin { vm, .. }
-            | VmCommand::MoveDisks { vm, .. }
-            | VmCommand::Recover { vm, .. } => Some(*vm),
-            VmCommand::RestoreInPlace { backup, .. } => {
-                self.backup(*backup).map(|it| it.spec.origin.vm)
-            }
-            _ => None,
-        };
-        let Some(vm) = id.and_then(|id| self.vm(id)) else { return Ok(()) };
-        if self.host_of(vm).is_some_and(|host| host.status.recovery.is_some()) {
-            return Err(conflict!(
-                "cannot change {vm}: its site is in recovery mode until all of its hosts have \
-                 reported or are confirmed down; see `novacron doctor`"
-            ));
+        // The admission table guards the VMs of a site that is still recovering.
+        if let Command::Trash(TrashCommand::RestoreVm { entry, .. }) = command
+            && let Some(entry) = self.trash.entry(*entry)
+            && entry.host().is_some_and(|host| self.is_recovering(host))
+        {
+            return Err(conflict!("cannot restore {entry} while its site is in recovery mode"));
         }
         Ok(())
     }

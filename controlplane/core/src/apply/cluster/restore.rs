@@ -20,7 +20,7 @@ use crate::resources::actor::Actor;
 use crate::resources::event::EventKind;
 use crate::resources::image::ImageSpec;
 use crate::resources::operation::{OperationStatus, OperationSubject};
-use crate::resources::restore::{HostRecovery, RecoveryMode, RestoreInfo};
+use crate::resources::restore::{RecoveryMode, RestoreInfo};
 use crate::state::State;
 
 /// Parameters of [`State::restored`].
@@ -131,7 +131,7 @@ impl Transaction<'_> {
             });
             self.update_host(id, |status| {
                 status.needs_resync = true;
-                status.recovery = is_held.then(HostRecovery::default);
+                status.recovery = is_held.then(Box::default);
                 status.generation = status.generation.next().max(lowest);
                 status.accepted = Generation(0);
                 if is_from_0_2 {

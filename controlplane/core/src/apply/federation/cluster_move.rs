@@ -38,7 +38,7 @@ impl State {
                 _ => false,
             });
         };
-        let is_outdated = self.host_of(vm).is_some_and(|host| host.status.needs_resync);
+        let is_outdated = self.host_of(vm).is_some_and(|host| !host.is_reconciled());
         !is_outdated
             && matches!(
                 (&moving.phase, event),

@@ -34,8 +34,11 @@ impl Transaction<'_> {
             host.status.connectivity = Connectivity::Down;
             host.status.connectivity_since = self.clock;
         }
+        // The hosts of a site that is off as a whole return together, and must all be heard then.
+        let has_survivor = (self.hosts_in_site(host.site_name()))
+            .any(|it| !it.status.needs_resync && !it.is_witness());
         if let Some(recovery) = &mut host.status.recovery {
-            recovery.is_confirmed_down = true;
+            recovery.is_confirmed_down = has_survivor;
         }
         host.status.given_up = vms == FailoverScope::All;
         let which = match vms {
@@ -47,6 +50,9 @@ impl Transaction<'_> {
             message = format!(
                 "{message} once {standby}, which may have taken some over, is connected or confirmed down"
             );
+        }
+        if host.status.needs_resync && !self.is_from_0_2 {
+            message += " after it has reported them or is removed";
         }
         self.put(host);
         self.emit(EventKind::HostDown, ResourceId::Host(id), message);
@@ -271,6 +277,9 @@ impl Transaction<'_> {
     /// Refuses to part a host with a BMC from an unreachable standby host. That host could still take
     /// VMs over on the BMC's word, and their host would no longer ask it after a boot.
     pub(super) fn check_may_leave_site(&self, host: &Host) -> Result<(), Rejection> {
+        if host.status.recovery.is_some() && !self.site_voters(host.site_name()).is_empty() {
+            return Err(conflict!("cannot move {host} while its site is in recovery mode"));
+        }
         for owner in self.hosts_in_site(host.site_name()).filter(|it| it.spec.bmc.is_some()) {
             if let Some((vm, standby)) = self.unreachable_standby(owner.meta.id)
                 && [owner.meta.id, standby.meta.id].contains(&host.meta.id)

@@ -22,7 +22,6 @@ use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{HostKey, HostSpec, HostStatus};
-use crate::resources::restore::HostRecovery;
 use crate::resources::site::Standby;
 use crate::resources::vm::disk_move::DiskMoveQueue;
 use crate::resources::vm::migration::{Migration, Phase};
@@ -70,7 +69,7 @@ impl Transaction<'_> {
         let is_held = self.host(id).filter(|it| it.cloud().is_none()).is_some_and(|host| {
             self.recovery_mode.is_some() || self.awaited_host(host.site_name()).is_some()
         });
-        self.update_host(id, |status| status.recovery = is_held.then(HostRecovery::default));
+        self.update_host(id, |status| status.recovery = is_held.then(Box::default));
         let message =
             format!("host {name} re-registered: it joined after the restored backup was taken");
         self.record_difference(&message);
@@ -101,6 +100,16 @@ impl Transaction<'_> {
     fn resync_vm(&mut self, host: HostId, held: &DesiredVm, state: VmState) {
         let known = self.vm(held.id).filter(|_| !self.is_from_0_2).cloned();
         let is_revocable = self.is_revocable(host, held.id);
+        // The site has moved the VM by itself, and the replica on this host tells where.
+        let is_taken_over = known
+            .as_ref()
+            .is_some_and(|it| it.status.host == Some(host) && it.status.epoch < held.epoch)
+            && (held.target, state, held.trash) == (TargetState::Absent, VmState::Absent, None)
+            && held.retention == DiskRetention::All
+            && held.spec.replicate.is_some();
+        if is_taken_over && self.has_awaited_peer(host) {
+            return self.update_recovery(host, |it| _ = it.departed.insert(held.id));
+        }
         if self.is_newer_on_host(host, held, state) {
             self.import_vm(host, held);
             let Some(known) = known else { return };
@@ -110,7 +119,8 @@ impl Transaction<'_> {
             // The hosts that the VM has left may have reported first.
             for former in known.hosts().filter(|_| is_revocable || known.status.epoch < held.epoch)
             {
-                if self.check_needs_resync(former).is_err() {
+                let has_no_copy = self.host(former).is_some_and(|it| it.has_disowned(held.id));
+                if self.check_needs_resync(former).is_err() && !has_no_copy {
                     self.release_stale_copy(former, known.desired());
                 }
             }
@@ -121,7 +131,11 @@ impl Transaction<'_> {
             // The VM was migrating back, so its disks here are incomplete.
             self.forget_departed(host, held.id);
         }
-        let is_outdated = known.is_some_and(|known| held.epoch < known.status.epoch);
+        // A newer copy of an HA VM that comes too late gets no lease either.
+        let is_outdated = known.is_some_and(|known| {
+            held.epoch < known.status.epoch
+                || (held.epoch > known.status.epoch && held.spec.ha.fails_over())
+        });
         let is_idle = state == VmState::Stopped && held.migration_role == MigrationRole::Resident;
         let is_unused = !matches!(state, VmState::Running | VmState::Paused | VmState::Absent);
         if is_outdated || is_idle || (is_revocable && is_unused) {
@@ -137,7 +151,7 @@ impl Transaction<'_> {
     }
 
     /// Removes the record of a VM that has left `host` since the backup.
-    fn forget_departed(&mut self, host: HostId, id: VmId) {
+    pub(crate) fn forget_departed(&mut self, host: HostId, id: VmId) {
         let Some(vm) = self.vm(id).cloned() else { return };
         let host = self.host_name(Some(host));
         self.record_difference(&format!("{vm} is no longer on host {host}"));
@@ -237,6 +251,27 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         self.check_needs_resync(host_id)?;
         self.resync_plan_replicas(host_id, vms);
+        // The end of the report shows whether these VMs have left the host.
+        let mut reversed = senders.clone();
+        reversed.retain(|vm, sender| {
+            self.host(host_id).is_some_and(|it| it.status.recovery.is_some())
+                && self.vm(*vm).is_some_and(|it| it.status.host == Some(host_id))
+                && self
+                    .host(*sender)
+                    .is_some_and(|it| it.is_awaited() && self.may_speak_of(host_id, *sender))
+        });
+        let others = Vec::from_iter(vms.iter().copied().filter(|vm| !reversed.contains_key(vm)));
+        self.update_recovery(host_id, |it| it.senders.extend(reversed));
+        self.import_replicas(host_id, &others, senders);
+        Ok(Outcome::Host(host_id))
+    }
+
+    pub(crate) fn import_replicas(
+        &mut self,
+        host_id: HostId,
+        vms: &[VmId],
+        senders: &BTreeMap<VmId, HostId>,
+    ) {
         let host = self.host(host_id);
         let address =
             host.and_then(|host| host.status.inventory.as_ref()).and_then(|it| it.address);
@@ -287,7 +322,6 @@ impl Transaction<'_> {
                 self.change_replicas(*id, |replicas| replicas.unconfirmed_sender = Some(*sender));
             }
         }
-        Ok(Outcome::Host(host_id))
     }
 
     /// Sets aside the replicas whose sender has not reported their VM. The VM may have failed over
@@ -339,15 +373,11 @@ impl Transaction<'_> {
                 && !held.contains(&vm.meta.id)
         };
         let gone: Vec<VmId> = self.vms_on(host_id).filter(is_gone).map(|vm| vm.meta.id).collect();
-        for id in &gone {
-            self.forget_departed(host_id, *id);
-        }
+        self.follow_departures(host_id, &gone);
         if generation == Generation(0) {
             self.suspect_reinstall(host_id);
             self.suspect_lost_placements();
-            self.update_host(host_id, |status| {
-                status.recovery.iter_mut().for_each(|it| it.is_reinstalled = true);
-            });
+            self.update_recovery(host_id, |it| it.is_reinstalled = true);
         }
         self.update_host(host_id, |status| status.needs_resync = false);
         let deletions =
@@ -361,8 +391,9 @@ impl Transaction<'_> {
         self.refresh_host_pools(host_id);
         self.touch_host(host_id);
         let host = self.require_host(host_id)?;
+        let fate = if self.has_awaited_peer(host_id) { "have left it" } else { "no longer exist" };
         let message = format!(
-            "{host} resynced: it has {} VM(s); {} in the backup no longer exist",
+            "{host} resynced: it has {} VM(s); {} in the backup {fate}",
             held.len(),
             gone.len()
         );
@@ -440,7 +471,8 @@ impl Transaction<'_> {
             Some(other) => {
                 let is_unconfirmed = self.host(other).is_none_or(|host| {
                     host.status.needs_resync
-                        || host.status.recovery.is_some_and(|it| it.is_reinstalled)
+                        || host.has_disowned(held.id)
+                        || host.status.recovery.as_ref().is_some_and(|it| it.is_reinstalled)
                 });
                 let was_given = migration_of(held).is_none()
                     && known
@@ -464,7 +496,7 @@ impl Transaction<'_> {
             && (held.disks_created || held.origin != DiskOrigin::Image)
     }
 
-    fn import_vm(&mut self, host_id: HostId, held: &DesiredVm) {
+    pub(crate) fn import_vm(&mut self, host_id: HostId, held: &DesiredVm) {
         let before = self.resources.vms.remove(held.id);
         if let Some(vm) = &before {
             vm.hosts().for_each(|host| self.leave_host(host, vm.usage()));
@@ -595,7 +627,10 @@ impl Transaction<'_> {
         let Some(mut holder) = holder.cloned() else { return name.clone() };
         let other = |id: &VmId| name_with_id_suffix(name, id.as_bytes());
         let restored_at = self.last_restore.map(|restore| restore.at);
-        let has_resynced = |host| self.host(host).is_some_and(|host| !host.status.needs_resync);
+        let has_resynced = |host| {
+            self.host(host)
+                .is_some_and(|host| !host.status.needs_resync && !host.has_disowned(holder.meta.id))
+        };
         let is_real = Some(holder.meta.created_at) >= restored_at
             || holder.status.host.is_some_and(has_resynced);
         if is_real {

@@ -7,6 +7,8 @@ use strum::{Display, EnumIter};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumIter, strum::EnumMessage)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VmActivity {
+    /// The VM's site is in recovery mode, so the report of a host may yet replace the VM's record.
+    SiteRecovering,
     /// A peer cluster is asked to prepare for the VM.
     OfferedToPeer,
     /// The VM is being sent to a peer cluster, and has not been reported as handed over.
@@ -120,6 +122,9 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
     use VmRequest::*;
     // No wildcard allows, so a new request is refused until it is named here.
     match activity {
+        // A site fails over by itself, so its plans stay armed.
+        SiteRecovering if matches!(request, FailOver) => Allow,
+        SiteRecovering => Refuse,
         OfferedToPeer | MigratingToPeer => match (activity, request) {
             (_, KeepPowerState) => NoOp,
             (_, ForceStop) => Cancel,

@@ -2,11 +2,15 @@
 
 use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmAction, VmCommand};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{DiskRetention, HaPolicy, StopMode, TargetState, VmState};
+use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval, ReplicationSide};
+use novacron_protocol::vm::{
+    DataDisk, DiskRetention, HaPolicy, StopMode, TargetState, VmState, VmStatus,
+};
 use novacron_protocol::wire::desired::DesiredSet;
+use novacron_protocol::{ByteCount, Labels, Millis};
 
 use super::site_voters::VotingSite;
-use crate::fixture::{Fixture, host, new_vm, vm};
+use crate::fixture::{Fixture, host, name, new_vm, vm};
 use crate::restore::{restored, resync};
 
 /// Restores a backup in which host 1 runs an HA VM, host 2 is its peer and host 3 is in another site.
@@ -76,4 +80,74 @@ fn removing_the_silent_host_ends_the_wait() {
     lab.now += 60;
     lab.apply(HostCommand::RemoveLost { host: host(2) }).unwrap();
     assert!(lab.state.desired_set(host(1)).is_some());
+}
+
+#[test]
+fn moving_a_host_does_not_end_the_wait() {
+    let (mut lab, stale, _) = restored_before_a_failover();
+    resync(&mut lab, 1, &stale);
+    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    inventory.labels = Labels::from_pairs(["site=b"]).unwrap();
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    assert_eq!(lab.state.desired_set(host(1)), None);
+}
+
+#[test]
+fn site_that_was_off_as_a_whole_still_waits_for_both_hosts() {
+    let (mut lab, stale, _) = restored_before_a_failover();
+    for host in [1, 2].map(host) {
+        lab.apply(HostCommand::ConfirmDown { host, vms: FailoverScope::Protected }).unwrap();
+    }
+    resync(&mut lab, 1, &stale);
+    assert_eq!(lab.state.desired_set(host(1)), None);
+}
+
+#[test]
+fn vm_that_has_left_the_first_host_keeps_its_record_until_the_last_has_reported() {
+    for is_deleted in [false, true] {
+        let (mut lab, stale, mut newer) = restored_before_a_failover();
+        let created_at = lab.state.vm(vm(1)).unwrap().meta.created_at;
+        resync(&mut lab, 1, &DesiredSet { vms: Vec::new(), ..stale });
+        let waiting = lab.state.vm(vm(1)).unwrap();
+        assert_eq!(waiting.display_status(&lab.state.observed(waiting)), VmStatus::Unknown);
+
+        newer.vms.retain(|_| !is_deleted);
+        resync(&mut lab, 2, &newer);
+        let found = lab.state.vm(vm(1)).map(|it| (it.status.host, it.meta.created_at));
+        assert_eq!(found, (!is_deleted).then_some((Some(host(2)), created_at)));
+        assert_eq!(lab.state.desired_set(host(1)).unwrap().vms, []);
+    }
+}
+
+#[test]
+fn former_host_keeps_the_replica_of_a_vm_whose_new_host_is_silent() {
+    let mut lab = VotingSite::new(2).lab;
+    let mut new = new_vm(1, "till");
+    new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
+    new.spec.replicate = Some(ReplicationInterval(Millis(60_000)));
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    let before = lab.state.desired_set(host(1)).unwrap();
+    let mut removed = before.vms[0].clone();
+    (removed.target, removed.retention) = (TargetState::Absent, DiskRetention::All);
+    removed.epoch += 2;
+    let replicas =
+        [DesiredReplica { vm: vm(1), side: ReplicationSide::Receiver { from: Some(host(2)) } }];
+
+    // The host still lists its removed copy if the old cluster never heard of the takeover.
+    for held in [vec![], vec![(removed, VmState::Absent)]] {
+        let (mut after, generation) = (restored(&lab.state), before.generation);
+        let vms = held.iter().map(|(vm, _)| vm.id).collect();
+        after.apply(HostCommand::ResyncVms { host: host(1), held }).unwrap();
+        after.apply(HostCommand::resync_replicas(host(1), &replicas)).unwrap();
+        after.apply(HostCommand::FinishResync { host: host(1), generation, vms }).unwrap();
+        after
+            .apply(HostCommand::ConfirmDown { host: host(2), vms: FailoverScope::Protected })
+            .unwrap();
+
+        assert_eq!(after.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
+        let set = after.state.desired_set(host(1)).unwrap();
+        assert_eq!((set.vms, set.replicas), (vec![], replicas.to_vec()));
+    }
 }

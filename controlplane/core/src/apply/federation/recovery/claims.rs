@@ -115,7 +115,7 @@ impl Transaction<'_> {
 
     /// Whether the record comes from a backup, and the VM's host has not confirmed it.
     pub(super) fn is_record_outdated(&self, vm: &Vm) -> bool {
-        self.host_of(vm).is_some_and(|host| host.status.needs_resync)
+        self.host_of(vm).is_some_and(|host| !host.is_reconciled())
     }
 
     /// Marks the replicas as incomplete that a restored backup lists on `host`, except the `stored`.
