@@ -335,14 +335,14 @@ fn or_reserve_conflict(
 
 /// Whether `vm` could fail over to `host`, once a replicated VM has its replica there.
 pub(crate) fn can_restart(vm: &Vm, host: &Host, used: &ResourceUsage) -> bool {
-    reasons_against_start(vm, host, used).iter().all(|reason| {
-        vm.spec.replicate.is_some()
-            && matches!(
-                reason,
-                FilterReason::ReplicaElsewhere
-                    | FilterReason::ReplicaLost
-                    | FilterReason::VolumeMissing(_)
-            )
+    reasons_against_start(vm, host, used).iter().all(|reason| match reason {
+        FilterReason::ReplicaElsewhere
+        | FilterReason::ReplicaLost
+        | FilterReason::VolumeMissing(_) => vm.spec.replicate.is_some(),
+        // Reservations return as each host reports. The one command that accepts a restore could
+        // not make all those of a large fleet.
+        FilterReason::SiteRecovering => true,
+        _ => false,
     })
 }
 
