@@ -152,7 +152,15 @@ impl Handover {
 
     /// Returns a migration outcome to write to the journal. Call [`Self::handle_journalled`] after
     /// the write.
-    pub(super) fn poll_outcome(&mut self) -> Option<MigrationOutcome> {
+    pub(super) fn poll_outcome(&mut self, role: &MigrationRole) -> Option<MigrationOutcome> {
+        // A reinstalled source has lost the outcome, and a restored control plane asks for it again.
+        if let MigrationRole::HandedOver(to) = role
+            && self.outcome.is_none()
+            && !self.is_waiting()
+        {
+            let attempt = to.attempt;
+            self.journal_write = JournalWrite::Wanted(MigrationOutcome::Completed { attempt });
+        }
         match std::mem::replace(&mut self.journal_write, JournalWrite::InFlight) {
             JournalWrite::Wanted(outcome) => Some(outcome),
             other => {

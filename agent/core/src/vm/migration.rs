@@ -72,7 +72,7 @@ impl VmReconciler {
     /// Returns the outcome of an outgoing migration if the caller must write it to the journal. The
     /// VM's next task waits for that write.
     pub fn poll_migration_outcome(&mut self) -> Option<MigrationOutcome> {
-        self.handover.poll_outcome()
+        self.handover.poll_outcome(&self.desired.migration_role)
     }
 
     /// Records that the result of [`Self::poll_migration_outcome`] is now in the journal.
