@@ -132,7 +132,8 @@ impl Transaction<'_> {
         let facts = |host: &Host| {
             let status = &host.status;
             let platform = status.inventory.as_ref().and_then(|it| it.platform.clone());
-            (status.connectivity, status.location, status.needs_resync, platform)
+            let is_unverified = (status.needs_resync, status.may_be_reinstalled);
+            (status.connectivity, status.location, is_unverified, platform)
         };
         let hosts = self.resources.hosts.changes_since(&before.hosts);
         let hosts = hosts.filter(|it| it.old.map(facts) != it.new.map(facts)).map(|it| it.id);
@@ -231,6 +232,12 @@ impl Transaction<'_> {
             !host.is_connected()
                 && rejoined_at.is_some_and(|at| *at >= host.status.connectivity_since)
         };
+        // That also holds for one that never learned of its replacement.
+        if let Some(former) = self.uninformed_standby(vm).filter(suits).filter(may_have_taken_over)
+            && !current.as_ref().is_some_and(may_have_taken_over)
+        {
+            return Some(former);
+        }
         match own.is_connected() {
             true => (current.filter(may_have_taken_over))
                 .or(reserved)
