@@ -196,7 +196,7 @@ impl SiteController {
                     self.losing.extend(state.vm(vm).and_then(|it| it.status.host));
                 }
                 // A record keeps its claims long after they were followed.
-                Some(TakeoverNews::Overtaken) if is_own => {}
+                Some(TakeoverNews::Overtaken | TakeoverNews::Unreported) if is_own => {}
                 _ => continue,
             }
             let request = report.overrides.iter().find(|it| it.0 == vm && ownership.host == host);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::Vector;
-use novacron_protocol::{HostId, LogIndex, MemberId, Timestamp, VmId};
+use novacron_protocol::{Generation, HostId, LogIndex, MemberId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
 /// Record of the latest restore from backup or recovery from quorum loss. Changes missing from the
@@ -16,6 +16,9 @@ pub struct RestoreInfo {
     /// Lowest valid member id after the restore. Lower ids were issued before the restore, and
     /// members that use them are rejected.
     pub first_member: MemberId,
+    /// The desired sets that were made after the restore have at least this generation.
+    #[serde(default)]
+    pub(crate) first_generation: Generation,
 }
 
 impl RestoreInfo {

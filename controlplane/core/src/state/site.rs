@@ -6,9 +6,12 @@ use std::net::SocketAddr;
 use imbl::OrdSet;
 use novacron_protocol::cluster::upgrade::UpgradeNodeId;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::limits::{SITE_PEERS_MAX, VMS_PER_HOST_MAX};
-use novacron_protocol::site::register::{LeaseRecord, Ownership, Register, Voter, VoterId};
+use novacron_protocol::limits::{SITE_PEERS_MAX, VMS_MAX, VMS_PER_HOST_MAX};
+use novacron_protocol::site::register::{
+    LeaseRecord, Ownership, Register, TakeoverCause, Voter, VoterId,
+};
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL, SiteSpec};
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::site::LeaseReport;
 use novacron_protocol::{Generation, HostId, ImageId, Name, VmId};
 
@@ -28,6 +31,8 @@ pub(crate) enum TakeoverNews {
     Newer,
     /// The reporter has taken over a VM that the control plane had moved or deleted.
     Overtaken,
+    /// The reporter has taken over a VM that the restored state lacks, after it had reported its VMs.
+    Unreported,
 }
 
 impl State {
@@ -148,25 +153,37 @@ impl State {
     ) -> Option<TakeoverNews> {
         let is_resynced = |id| self.host(id).filter(|host| host.is_reconciled());
         let host = is_resynced(reporter).filter(|_| self.recovery_mode.is_none())?;
-        if taken.takeover.is_none() || taken.epoch > EPOCH_MAX || taken.host == taken.standby {
+        let (_, cause) = taken.takeover?;
+        if taken.epoch > EPOCH_MAX || taken.host == taken.standby {
             return None;
         }
         let known = self.vm(vm);
         let owner = known.and_then(|vm| self.host_of(vm));
-        let is_between = owner.is_some_and(|owner| {
+        let is_from_owner = owner.is_some_and(|owner| {
             let is_near = |id| self.host(id).is_some_and(|it| it.is_in_site(owner.site_name()));
-            [taken.host, taken.standby].contains(&owner.meta.id)
+            // A vote is on the former host's own offer, so that host had the VM even if a restored
+            // backup does not say so.
+            let was_offered = cause == TakeoverCause::Vote && self.last_restore.is_some();
+            ([taken.host, taken.standby].contains(&owner.meta.id) || was_offered)
                 && is_near(reporter)
                 && is_near(taken.host)
         });
-        if is_between && known.is_some_and(|vm| vm.status.epoch < taken.epoch) {
-            return is_resynced(taken.host).map(|_| TakeoverNews::Newer);
+        if is_from_owner && known.is_some_and(|vm| vm.status.epoch < taken.epoch) {
+            // The new host may have reported that a later takeover has replaced this one.
+            let is_latest = |new: &&Host| new.leftover(vm).is_none_or(|it| it.epoch <= taken.epoch);
+            return is_resynced(taken.host).filter(is_latest).map(|_| TakeoverNews::Newer);
         }
         let is_settled = taken.host != reporter
             || known.is_some_and(|vm| vm.hosts().any(|own| own == reporter))
             || host.leftover(vm).is_some_and(|left| left.epoch >= taken.epoch)
             || host.status.leftovers.len() >= VMS_PER_HOST_MAX;
-        (!is_settled).then_some(TakeoverNews::Overtaken)
+        // A host accepts no desired set that lacks a VM which it has taken over.
+        let is_unreported = known.is_none()
+            && self.last_restore.is_some_and(|it| host.status.accepted < it.first_generation)
+            && self.deleted_vm(vm).is_none_or(|it| it.status.target != TargetState::Absent)
+            && self.resources.vms.len() < VMS_MAX;
+        let news = if is_unreported { TakeoverNews::Unreported } else { TakeoverNews::Overtaken };
+        (!is_settled).then_some(news)
     }
 
     /// Lists the hosts of `site` from the label index.

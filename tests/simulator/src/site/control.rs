@@ -247,7 +247,10 @@ impl SiteWorld {
             let set = |action| VmCommand::SetTarget { vm, action, operation, expected };
             let Some(known) = state.vm(vm) else {
                 // A host that has yet to report may have the VM, and an id is never used twice.
-                if !state.hosts().any(|host| host.status.needs_resync) {
+                let mut cores = self.hosts.iter().filter_map(|host| host.machine.core());
+                let is_taken_over =
+                    cores.any(|core| core.unconfirmed_takeovers().any(|it| it == vm));
+                if !is_taken_over && !state.hosts().any(|host| host.status.needs_resync) {
                     self.apply(VmCommand::Create(new_vm(index, operation)));
                 }
                 continue;

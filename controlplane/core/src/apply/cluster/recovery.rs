@@ -17,7 +17,6 @@ use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::member::{MemberRole, MemberStatus};
-use crate::resources::restore::RestoreInfo;
 
 /// Recovery from quorum loss advances the member id counter to the next multiple of this value.
 /// This skips ids that may have been assigned in lost Raft log entries.
@@ -34,7 +33,7 @@ impl Transaction<'_> {
         // The lost entries may also have revoked logins.
         self.resources.logins.remove_where(|_| true);
         let first_member = self.last_restore.map(|before| before.first_member).unwrap_or_default();
-        self.start_resync(RestoreInfo { at: self.clock, from: last, first_member });
+        self.start_resync(last, first_member);
         let message = format!(
             "cluster recovered from member {name} at entry {last}; later entries are lost. \
              Revoked members: {lost}"

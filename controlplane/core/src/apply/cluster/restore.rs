@@ -83,7 +83,7 @@ impl State {
             let holders = Vec::from_iter(images.contains(&id).then_some(first_member));
             tx.modify::<ImageSpec, _>(id, |_, status| status.holders = holders);
         }
-        tx.start_resync(RestoreInfo { at: *at, from, first_member });
+        tx.start_resync(from, first_member);
         let message = format!("cluster restored as of entry {from}, with member {first_member}");
         tx.emit(EventKind::ClusterRestored, None, message);
         // The queues hold at least the task that wrote this backup.
@@ -101,7 +101,9 @@ impl State {
 impl Transaction<'_> {
     /// Requires every host to report its VMs after a restore or recovery. Until it does, a host
     /// receives no desired state, because the restored data may be outdated.
-    pub(crate) fn start_resync(&mut self, restore: RestoreInfo) {
+    pub(crate) fn start_resync(&mut self, from: LogIndex, first_member: MemberId) {
+        let first_generation = Generation(self.applied.0);
+        let restore = RestoreInfo { at: self.clock, from, first_member, first_generation };
         self.last_restore = Some(restore);
         // The nodes may have moved on since. Those with an unconfirmed package roll back.
         self.upgrade = None;
@@ -121,7 +123,7 @@ impl Transaction<'_> {
         {
             self.expire_backup(id, "the cluster was restored");
         }
-        let (lowest, now, is_from_0_2) = (Generation(self.applied.0), self.clock, self.is_from_0_2);
+        let (now, is_from_0_2) = (self.clock, self.is_from_0_2);
         for id in self.resources.hosts.ids() {
             // A recovery from the loss of quorum needs no acceptance, but may have missed failovers too.
             let is_held = self.host(id).is_some_and(|host| {
@@ -132,7 +134,7 @@ impl Transaction<'_> {
             self.update_host(id, |status| {
                 status.needs_resync = true;
                 status.recovery = is_held.then(Box::default);
-                status.generation = status.generation.next().max(lowest);
+                status.generation = status.generation.next().max(first_generation);
                 status.accepted = Generation(0);
                 if is_from_0_2 {
                     status.fence = status.generation;

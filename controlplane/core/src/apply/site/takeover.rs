@@ -24,6 +24,9 @@ impl Transaction<'_> {
         match self.takeover_news(reporter, takeover.vm, &takeover.ownership) {
             Some(TakeoverNews::Newer) => drop(self.follow_takeover(takeover)),
             Some(TakeoverNews::Overtaken) => self.undo_takeover(takeover.vm, &takeover.ownership),
+            Some(TakeoverNews::Unreported) => {
+                self.update_host(reporter, |status| status.needs_resync = true);
+            }
             None => {}
         }
     }

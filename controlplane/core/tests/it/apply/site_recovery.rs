@@ -1,13 +1,17 @@
 //! A site that is offline while the control plane is restored, and the restore accepted.
 
-use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::{
+    FailoverScope, HostCommand, ReportedTakeover, SiteCommand, VmAction, VmCommand,
+};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::site::register::{Ownership, TakeoverCause};
 use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval, ReplicationSide};
 use novacron_protocol::vm::{
     DataDisk, DiskRetention, HaPolicy, StopMode, TargetState, VmState, VmStatus,
 };
 use novacron_protocol::wire::desired::DesiredSet;
-use novacron_protocol::{ByteCount, Labels, Millis};
+use novacron_protocol::{ByteCount, Labels, Millis, Timestamp};
 
 use super::site_voters::VotingSite;
 use crate::fixture::{Fixture, host, name, new_vm, vm};
@@ -71,6 +75,52 @@ fn host_that_was_confirmed_down_does_not_reclaim_its_vm() {
     resync(&mut lab, 2, &newer);
     assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(1)));
     assert_is_set_aside(&lab, 2);
+}
+
+#[test]
+fn vm_has_a_standby_host_before_its_site_leaves_recovery_mode() {
+    let mut lab = VotingSite::new(3).lab;
+    let mut new = new_vm(1, "till");
+    new.spec.ha = HaPolicy::Recreate;
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+
+    let mut after = restored(&lab.state);
+    for n in [1, 2] {
+        resync(&mut after, n, &lab.state.desired_set(host(n)).unwrap());
+    }
+    assert_eq!(after.state.desired_set(host(1)), None);
+    assert_eq!(after.state.vm(vm(1)).unwrap().standby_host(), Some(host(2)));
+}
+
+#[test]
+fn host_that_takes_over_an_unknown_vm_after_its_report_reports_again() {
+    let mut lab = VotingSite::new(2).lab;
+    let mut after = restored(&lab.state);
+    let mut new = new_vm(1, "till");
+    new.spec.ha = HaPolicy::Recreate;
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    let [lost, mut standby] = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap());
+    let mut taken = lost.vms[0].clone();
+    resync(&mut after, 2, &standby);
+    resync(&mut after, 1, &DesiredSet { vms: Vec::new(), ..lost });
+
+    taken.epoch += 1;
+    let ownership = Ownership {
+        epoch: taken.epoch,
+        host: host(2),
+        standby: host(1),
+        has_disks: true,
+        takeover: Some((after.clock(), TakeoverCause::Vote)),
+        released_at: Timestamp::ZERO,
+    };
+    let takeovers = vec![ReportedTakeover { vm: vm(1), ownership, request: None }];
+    after.apply(Command::Site(SiteCommand::LearnTakeovers { host: host(2), takeovers })).unwrap();
+    standby.vms.push(taken);
+    resync(&mut after, 2, &standby);
+    assert_eq!(after.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
 }
 
 #[test]
