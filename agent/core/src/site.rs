@@ -289,10 +289,10 @@ impl SiteMember {
             (VoterId::Host(peer), SiteMessage::Renewed(reply)) => {
                 return self.handle_renewed(now, site, peer, reply);
             }
-            (VoterId::Host(_), SiteMessage::Propose(proposal)) if is_ours(&proposal.record) => {
+            (VoterId::Host(peer), SiteMessage::Propose(proposal)) if is_ours(&proposal.record) => {
                 self.learn(&proposal.record);
                 let register =
-                    self.change(proposal.record.host, |it| it.vote(now, &proposal).cloned());
+                    self.change(proposal.record.host, |it| it.vote(now, peer, &proposal).cloned());
                 let installation = self.notes.installation;
                 let vote =
                     register.map(|it| SiteMessage::Vote { installation, register: it.into() });

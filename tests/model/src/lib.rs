@@ -260,7 +260,7 @@ impl SiteState {
             }
             SiteStep::Deliver { proposal, to, is_answered } => {
                 let (proposer, proposal) = self.network[proposal].clone();
-                let (voter, register) = (self.voter(to), self.vote(to, &proposal)?);
+                let (voter, register) = (self.voter(to), self.vote(to, proposer, &proposal)?);
                 if is_answered {
                     self.hosts[proposer].handle_vote(now, voter, &register);
                 }
@@ -298,7 +298,7 @@ impl SiteState {
         Some(())
     }
 
-    fn vote(&mut self, id: VoterId, proposal: &Proposal) -> Option<Register> {
+    fn vote(&mut self, id: VoterId, proposer: usize, proposal: &Proposal) -> Option<Register> {
         let voter = self.voter(id);
         let Some(at) = self.index_of(id) else {
             let register =
@@ -306,7 +306,7 @@ impl SiteState {
             register.vote(voter, proposal);
             return Some(register.clone());
         };
-        self.hosts[at].vote(self.now, proposal).cloned()
+        self.hosts[at].vote(self.now, host_id(proposer), proposal).cloned()
     }
 
     fn send_requests(&mut self) {

@@ -11,6 +11,8 @@
 //! 3. The witness grants nothing and so need not wait. It is never a majority alone.
 //! 4. A host that has proposed other voters needs grants from both sets, because it cannot know
 //!    which of them is in force.
+//! 5. A host that proposes its own revocation has accepted it, and so has no lease. Its voters need
+//!    not wait, which they would do for ever while it asks them for grants.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -177,11 +179,13 @@ impl LeaseConsensus {
         true
     }
 
-    /// Votes on a proposal, unless that would revoke a lease too early. Returns the register to
-    /// send back.
-    pub fn vote(&mut self, now: Duration, proposal: &Proposal) -> Option<&Register> {
+    /// Votes on the proposal of host `from`, unless that would revoke a lease too early. Returns the
+    /// register to send back.
+    pub fn vote(&mut self, now: Duration, from: HostId, proposal: &Proposal) -> Option<&Register> {
         self.learn(&proposal.record);
-        let is_early = proposal.revokes() && now < self.revocable_at(&proposal.record);
+        let is_given_up = from == proposal.record.host && from != self.host;
+        let is_early =
+            proposal.revokes() && !is_given_up && now < self.revocable_at(&proposal.record);
         let voter = self.voter();
         let register = self.registers.get_mut(&proposal.record.host)?;
         if !is_early && register.record == proposal.record {
@@ -273,7 +277,7 @@ impl LeaseConsensus {
     /// because the round ends if its own vote fails.
     fn vote_on_own_round(&mut self, now: Duration, host: HostId) {
         let Some((proposal, _)) = self.request(host) else { return };
-        if let Some(register) = self.vote(now, &proposal).cloned() {
+        if let Some(register) = self.vote(now, self.host, &proposal).cloned() {
             self.count_vote(now, self.voter(), &register);
         }
     }
