@@ -251,7 +251,12 @@ impl SiteMember {
         let Some(site) = &self.assigned.site else { return };
         let before = self.answers.get(&VoterId::Witness).map(|answer| answer.contact);
         let contact = Contact::extended(before, now, self.timeout_of(VoterId::Witness, site));
-        let answer = VoterAnswer { contact, installation: site.witness, is_willing: true };
+        let answer = VoterAnswer {
+            contact,
+            installation: site.witness,
+            is_willing: true,
+            knows_installation: true,
+        };
         self.answers.insert(VoterId::Witness, answer);
     }
 
@@ -468,10 +473,13 @@ impl SiteMember {
             fence: self.notes.fences.get(&peer).copied().unwrap_or(Generation(0)),
         };
         // A takeover by hand exists only in this host's journal, so the peer must not act on it
-        // earlier. Any other answer must not wait for a busy disk.
+        // earlier. A reinstalled peer also relies on its new record having replaced the old one. Any
+        // other answer must not wait for a busy disk.
         let is_stored = self.notes.installation == self.stored.notes.installation
             && self.notes.takeovers == self.stored.notes.takeovers;
-        match is_stored || (reply.takeovers.is_empty() && self.stored.notes.installation != 0) {
+        let is_safe =
+            is_stored || (reply.takeovers.is_empty() && self.stored.notes.installation != 0);
+        match is_safe && !request.is_unverified {
             true => self.outboxes[2].push_back((VoterId::Host(peer), SiteMessage::Renewed(reply))),
             false => self.send_when_stored(VoterId::Host(peer), SiteMessage::Renewed(reply)),
         }
@@ -502,8 +510,11 @@ impl SiteMember {
         if reply.request.is_probe {
             (self.next_renewal, self.next_step) = (now, now);
         }
+        let knows_installation = before.is_some_and(|it| it.knows_installation)
+            || (reply.is_granted && !reply.needs_record);
+        let installation = reply.installation;
         self.answers
-            .insert(id, VoterAnswer { contact, installation: reply.installation, is_willing });
+            .insert(id, VoterAnswer { contact, installation, is_willing, knows_installation });
         self.fence = self.fence.max(reply.fence);
         let is_credible = |it: &Ownership| {
             [it.host, it.standby].contains(&peer)

@@ -25,6 +25,9 @@ pub(super) struct VoterAnswer {
     pub(super) installation: u64,
     /// Whether this host can rely on the voter for its lease.
     pub(super) is_willing: bool,
+    /// Whether the voter has stored a record of this installation. Until then, it may still claim
+    /// VMs from the record of an earlier one.
+    pub(super) knows_installation: bool,
 }
 
 /// The earliest of the times at which a decision could change.

@@ -7,8 +7,8 @@ use novacron_protocol::site::lease::{self, HostLease, renewal_interval};
 use novacron_protocol::site::register::{
     LeaseRecord, LeaseStatus, RecordVersion, TakeoverCause, Voter, VoterId,
 };
-use novacron_protocol::wire::site::{DesiredSite, SitePeer};
-use novacron_protocol::{Millis, Timestamp, VmId};
+use novacron_protocol::wire::site::DesiredSite;
+use novacron_protocol::{HostId, Millis, Timestamp, VmId};
 
 use super::contact::Deadlines;
 use super::{HeldLease, SiteMember};
@@ -108,10 +108,13 @@ impl SiteMember {
         if self.is_confirmed || self.notes.takeovers != self.stored.notes.takeovers {
             return;
         }
+        let is_silent = |peer: HostId| {
+            let answer = self.answers.get(&VoterId::Host(peer));
+            answer.is_none_or(|it| self.notes.has_unverified_vms && !it.knows_installation)
+        };
         // The standby host that took a VM from an earlier installation may since have been replaced.
-        let is_silent = |peer: &SitePeer| !self.answers.contains_key(&VoterId::Host(peer.id));
         if self.notes.has_unverified_vms
-            && site.peers.iter().any(is_silent)
+            && site.peers.iter().any(|peer| is_silent(peer.id))
             && !time.has_passed(self.unverified_since + Duration::from(site.timers.lease) / 2)
         {
             return;
@@ -123,7 +126,7 @@ impl SiteMember {
             && self.notes.open_offers.is_empty()
             && self.answers.values().any(|answer| time.now < answer.contact.until);
         let mut silent = self.standby_hosts();
-        silent.retain(|peer| !self.answers.contains_key(&VoterId::Host(*peer)));
+        silent.retain(|peer| is_silent(*peer));
         let is_excused = |peer| is_informed || self.is_off(site, peer) || self.is_revoked(peer);
         // A peer that is present answers well within a lease.
         let waited_until = self.started_at + Duration::from(site.timers.lease);
@@ -233,8 +236,8 @@ impl SiteMember {
         (answer.is_willing && is_usable).then_some(voter)
     }
 
-    /// Whether this host has lost its lease, and can never get a majority for another because the
-    /// missing hosts are off.
+    /// Whether this host can never get a majority for its lease again, because the missing hosts are
+    /// off. It acts at once, since a lease that outlasts a restart of the agent may still be valid.
     fn is_stranded(&self, time: &mut Deadlines, site: &DesiredSite, current: &LeaseRecord) -> bool {
         let now = time.now;
         let is_present = |voter: &&Voter| {
@@ -248,8 +251,7 @@ impl SiteMember {
         });
         // A voter that has lost its journal answers, but has no vote.
         let mut others = hosts.chain(self.standby_hosts());
-        now >= self.consensus.lease().expires_at
-            && current.voters.iter().filter(is_present).count() < current.majority()
+        current.voters.iter().filter(is_present).count() < current.majority()
             && others.all(|peer| self.is_answering(now, peer) || self.is_off(site, peer))
             && time.has_passed(self.started_at + Duration::from(site.timers.lease))
     }
