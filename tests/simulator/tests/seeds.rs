@@ -120,8 +120,49 @@ fn restored_control_plane_keeps_a_failover_that_is_still_preparing() {
     [2_055_521_407, 2_055_522_396].into_iter().for_each(replay_site);
 }
 
+/// A VM fails over twice after the backup that the control plane is restored from.
+#[test]
+fn restored_control_plane_follows_only_the_last_of_two_takeovers() {
+    replay_site_for(213_135_922, Duration::from_secs(400));
+}
+
+/// The standby host answers a reinstalled host while its claim on the old record is being decided.
+#[test]
+fn reinstalled_host_waits_until_its_standby_host_has_its_new_record() {
+    replay_site_for(4_082_721_960, Duration::from_secs(320));
+}
+
+/// A host returns when only its standby host has accepted its revocation.
+#[test]
+fn host_that_returns_during_its_revocation_gets_a_new_lease() {
+    for seed in [4_082_722_936, 244_230_150] {
+        replay_site_for(seed, Duration::from_secs(600));
+    }
+}
+
+/// A standby host that was replaced while it had no uplink takes the VMs over.
+#[test]
+fn reinstalled_host_waits_for_a_former_standby_host() {
+    replay_site_for(1_547_040_487, Duration::from_secs(540));
+}
+
+/// Two of three voters lose their votes while the agent restarts.
+#[test]
+fn host_replaces_lost_voters_before_its_lease_ends() {
+    replay_site(1_547_040_720);
+}
+
+#[test]
+fn migration_ends_after_its_source_is_reinstalled_and_the_control_plane_restored() {
+    replay_site_for(1_547_039_874, Duration::from_secs(600));
+}
+
 fn replay_site(seed: u64) {
-    let limits = CaseLimits { scenario: Scenario::Site, ..limits(Duration::from_secs(240)) };
+    replay_site_for(seed, Duration::from_secs(240));
+}
+
+fn replay_site_for(seed: u64, length: Duration) {
+    let limits = CaseLimits { scenario: Scenario::Site, ..limits(length) };
     run_seeds(seed, 1, &limits, |(case, result)| {
         result.unwrap_or_else(|failure| panic!("{case}\n  {}", failure.violation));
     });
