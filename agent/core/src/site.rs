@@ -122,6 +122,8 @@ pub(crate) struct SiteMember {
     bmc_probe: Option<BmcProbe>,
     /// When this process learned of [`SiteNotes::has_unverified_vms`].
     unverified_since: Duration,
+    /// When the control plane first answered while the desired set lacked the VM of each takeover.
+    unlisted_since: BTreeMap<VmId, Duration>,
     is_fencer_running: bool,
     /// Set once the agent is about to exit, to whether the host stays up.
     stopping: Option<bool>,
@@ -171,6 +173,7 @@ impl SiteMember {
             is_awaited: false,
             bmc_probe: None,
             unverified_since: now,
+            unlisted_since: BTreeMap::new(),
             is_fencer_running: true,
             stopping: None,
             releases: BTreeMap::new(),
@@ -205,7 +208,11 @@ impl SiteMember {
         self.keep_fences();
         let (assigned, host) = (&self.assigned, self.options.host);
         let before = (self.notes.takeovers.len(), self.consensus.registers().len());
-        self.notes.takeovers.retain(|vm, takeover| is_news(assigned, *vm, takeover));
+        self.notes.takeovers.retain(|vm, takeover| match assigned_vm(assigned, *vm) {
+            Some(known) => known.epoch < takeover.epoch,
+            // The control plane may yet learn of an earlier takeover, and give this host the VM.
+            None => takeover.host != host,
+        });
         if let Some(site) = &assigned.site {
             self.consensus.retain(|other| other == host || site.knows(other));
         }
@@ -258,6 +265,26 @@ impl SiteMember {
             knows_installation: true,
         };
         self.answers.insert(VoterId::Witness, answer);
+        self.forget_unlisted(now, contact.since);
+    }
+
+    /// Forgets the takeovers of VMs that the desired set lacks, once the control plane has had time to
+    /// follow them. It has been answering since `contact_since`.
+    fn forget_unlisted(&mut self, now: Duration, contact_since: Duration) {
+        const FOLLOWED_AFTER: Duration = Duration::from_secs(60);
+        let earlier = std::mem::take(&mut self.unlisted_since);
+        for vm in Vec::from_iter(self.notes.takeovers.keys().copied()) {
+            if assigned_vm(&self.assigned, vm).is_some() {
+                continue;
+            }
+            let since = earlier.get(&vm).map_or(now, |at| contact_since.max(*at));
+            if now < since + FOLLOWED_AFTER {
+                self.unlisted_since.insert(vm, since);
+            } else {
+                self.notes.takeovers.remove(&vm);
+                self.is_dirty = true;
+            }
+        }
     }
 
     pub(crate) fn handle_release(&mut self, host: HostId, generation: Generation) {

@@ -157,6 +157,12 @@ fn migration_ends_after_its_source_is_reinstalled_and_the_control_plane_restored
     replay_site_for(1_547_039_874, Duration::from_secs(600));
 }
 
+/// The control plane hears of two takeovers one by one, after it has chosen another standby host.
+#[test]
+fn host_does_not_get_back_a_vm_that_it_has_lost() {
+    replay_site_for(1_021_902_343, Duration::from_secs(560));
+}
+
 fn replay_site(seed: u64) {
     replay_site_for(seed, Duration::from_secs(240));
 }

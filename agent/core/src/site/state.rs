@@ -19,7 +19,8 @@ pub struct SiteState {
 pub struct SiteNotes {
     /// Identifies this journal as a voter. 0 until the first write.
     pub(super) installation: u64,
-    /// The takeovers to and from this host that are newer than its desired set.
+    /// The takeovers to and from this host that are newer than its desired set. Those from this host
+    /// also stay for a while if the set lacks their VM.
     pub(crate) takeovers: BTreeMap<VmId, Ownership>,
     /// This host's takeovers of which the former host may not know. They outlast the control plane's
     /// confirmation, because that host may lose its journal, and a restored control plane does not
