@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use novacron_protocol::planted::{self, InjectedBug};
 use novacron_simulator::case::{CaseLimits, Scenario};
+use novacron_simulator::checks::Invariant;
 use novacron_simulator::runner::batch::run_seeds;
 
 /// The simulator must detect each injected bug within this many runs, each with its own seed.
@@ -47,10 +48,16 @@ fn is_found(bug: InjectedBug, first: u64) -> bool {
     };
     let limits = CaseLimits { length: LENGTH, scenario, clients: None, faults: None };
     let seeds_max = if scenario == Scenario::Site { SITE_SEEDS_MAX } else { SEEDS_MAX };
+    // The search for a lease bug is long enough to meet an unrelated failure.
+    let is_symptom = |invariant| {
+        scenario != Scenario::Site
+            || matches!(invariant, Invariant::LeasesDoNotOverlap | Invariant::VmsRunOnce)
+    };
     for batch in (first..first + seeds_max).step_by(BATCH as usize) {
         let mut found = Vec::new();
         run_seeds(batch, BATCH, &limits, |(case, result)| {
-            found.extend(result.err().map(|failure| (case.seed, failure.violation.to_string())));
+            let failure = result.err().filter(|it| is_symptom(it.violation.invariant));
+            found.extend(failure.map(|failure| (case.seed, failure.violation.to_string())));
         });
         if let Some((seed, violation)) = found.into_iter().min() {
             let (seeds, took) = (seed - first + 1, started.elapsed().as_secs_f64());
