@@ -114,8 +114,6 @@ pub(crate) struct SiteMember {
     announced: BTreeMap<HostId, RecordVersion>,
     /// When each peer last sent any message.
     heard_at: BTreeMap<HostId, Duration>,
-    /// The generation of the desired set that the peers require of this host.
-    fence: Generation,
     is_confirmed: bool,
     /// Whether the peer is known to wait for this host after a boot. See the module `bmc`.
     is_awaited: bool,
@@ -168,7 +166,6 @@ impl SiteMember {
             asked_at: BTreeMap::new(),
             announced: BTreeMap::new(),
             heard_at: BTreeMap::new(),
-            fence: Generation(0),
             is_confirmed,
             is_awaited: false,
             bmc_probe: None,
@@ -542,7 +539,9 @@ impl SiteMember {
         let installation = reply.installation;
         self.answers
             .insert(id, VoterAnswer { contact, installation, is_willing, knows_installation });
-        self.fence = self.fence.max(reply.fence);
+        if reply.fence > self.notes.own_fence {
+            (self.notes.own_fence, self.is_dirty) = (reply.fence, true);
+        }
         let is_credible = |it: &Ownership| {
             [it.host, it.standby].contains(&peer)
                 || (reply.request.is_unverified && it.standby == self.options.host)

@@ -138,6 +138,7 @@ mod tests {
     use std::sync::Arc;
 
     use novacron_protocol::power::{BmcPassword, BmcProtocol, BmcSettings};
+    use novacron_protocol::site::lease::HostLease;
     use novacron_protocol::site::register::{
         LeaseRecord, LeaseStatus, Ownership, RecordVersion, Register, Voter,
     };
@@ -351,6 +352,30 @@ mod tests {
             _ => None,
         });
         assert_eq!(fence, Some(Generation(7)));
+    }
+
+    #[test]
+    fn fenced_host_has_no_lease_after_a_restart_of_its_agent() {
+        let mut member = booted(&[2], true, false);
+        let version = own_record(&member).version;
+        let request =
+            Renewal { run: 1, sent: at(1).into(), version, is_probe: false, is_unverified: false };
+        let reply = RenewalReply {
+            request,
+            installation: 1,
+            is_granted: true,
+            needs_record: false,
+            is_leaving: false,
+            fence: Generation(7),
+            takeovers: Vec::new(),
+        };
+        assert_eq!(member.lease(), HostLease::UNLIMITED);
+        member.handle_message(at(1), VoterId::Host(host(2)), SiteMessage::Renewed(reply));
+        settle(&mut member, at(1));
+
+        let mut restarted = SiteMember::new(at(2), member.options, Arc::clone(&member.stored));
+        restarted.handle_assigned(Arc::clone(&member.assigned));
+        assert_eq!(restarted.lease(), HostLease::NONE);
     }
 
     #[test]

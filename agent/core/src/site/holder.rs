@@ -16,7 +16,7 @@ use super::{HeldLease, SiteMember};
 impl SiteMember {
     /// The lease under which this host may run its HA VMs.
     pub(crate) fn lease(&self) -> HostLease {
-        if self.assigned.generation < self.fence {
+        if self.is_fenced() {
             return HostLease::NONE;
         }
         let lease = self.consensus.lease();
@@ -27,6 +27,11 @@ impl SiteMember {
             }
             None => lease,
         }
+    }
+
+    /// Whether a peer has said that the desired set lists VMs which have moved away.
+    pub(super) fn is_fenced(&self) -> bool {
+        self.assigned.generation < self.notes.own_fence
     }
 
     pub(crate) fn held_lease(&self) -> HeldLease {
@@ -150,7 +155,8 @@ impl SiteMember {
         if !current.is_active() && self.vms.is_starting {
             return;
         }
-        if self.is_stranded(time, site, current) {
+        // New epochs for the VMs of an outdated set could outrank those of their real hosts.
+        if !self.is_fenced() && self.is_stranded(time, site, current) {
             return self.reassert(time.now, site, current.version);
         }
         let voters =

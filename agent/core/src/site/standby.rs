@@ -64,7 +64,7 @@ impl SiteMember {
         if now < self.started_at + Duration::from(site.timers.lease) {
             return Err(TakeoverRejection::TooEarly(name));
         }
-        if assigned.generation < self.fence || matches!(own, Some(LeaseStatus::Released(_))) {
+        if self.is_fenced() || matches!(own, Some(LeaseStatus::Released(_))) {
             return Err(TakeoverRejection::Outdated);
         }
         self.is_dirty |= self.notes.declared_off.insert(peer);

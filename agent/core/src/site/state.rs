@@ -28,6 +28,8 @@ pub struct SiteNotes {
     pub(super) untold: BTreeMap<VmId, Ownership>,
     /// The highest fence that each peer has had. A restored control plane has forgotten some.
     pub(super) fences: BTreeMap<HostId, Generation>,
+    /// The generation of the desired set that the peers require of this host.
+    pub(super) own_fence: Generation,
     /// The offers on which a standby host may act if this host's BMC says that it is off.
     pub(super) open_offers: BTreeMap<VmId, Ownership>,
     /// The peers that a person or a BMC has declared off, until they answer again.
