@@ -137,7 +137,12 @@ impl Transaction<'_> {
                 || (held.epoch > known.status.epoch && held.spec.ha.fails_over())
         });
         let is_idle = state == VmState::Stopped && held.migration_role == MigrationRole::Resident;
-        let is_unused = !matches!(state, VmState::Running | VmState::Paused | VmState::Absent);
+        let is_unused = match state {
+            VmState::Running | VmState::Absent => false,
+            // A guest that has arrived waits for a handover, which a reinstalled source never makes.
+            VmState::Paused => matches!(held.migration_role, MigrationRole::Destination { .. }),
+            _ => true,
+        };
         if is_outdated || is_idle || (is_revocable && is_unused) {
             self.release_stale_copy(host, held.clone());
         }
