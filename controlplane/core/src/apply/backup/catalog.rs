@@ -185,6 +185,9 @@ impl Transaction<'_> {
                 if request.full {
                     self.suspect_damage(request.repository);
                 }
+                if request.origin.schedule.is_some() {
+                    self.repeat_outranked_backup(id, host);
+                }
             }
             // The VM has migrated, so its new host continues.
             (BackupOutcome::Failed { .. }, Some((job, host))) => {
@@ -193,6 +196,31 @@ impl Transaction<'_> {
             (BackupOutcome::Failed { reason }, None) => self.fail_backup(id, reason),
         }
         Ok(Outcome::Done)
+    }
+
+    /// Backs a VM up again if its scheduled backup `id` ranks below one from a host whose clock was
+    /// ahead, which would stay the latest until that time. A schedule follows only the backups that its
+    /// `host` knows of, but a job follows the highest in the catalog.
+    fn repeat_outranked_backup(&mut self, id: ObjectId, host: HostId) -> Option<()> {
+        let backup = self.backup(id)?;
+        let (vm, repository) = (backup.spec.origin.vm, backup.spec.repository);
+        let siblings = self.backups_of(vm).filter(|it| it.spec.repository == repository);
+        let highest = siblings.filter_map(Backup::sequence).max()?;
+        let is_outranked = backup.sequence()? < highest && highest > self.clock.0;
+        if !is_outranked || self.is_from_0_2 || self.vm(vm)?.status.host != Some(host) {
+            return None;
+        }
+        let again = derived_id(id.as_uuid(), b"repeat");
+        let new = NewBackup {
+            id: ObjectId::from_uuid(again),
+            operation: OperationId::from_uuid(again),
+            vm,
+            repository: Some(self.repository(repository)?.meta.name.clone()),
+            full: false,
+            protected: false,
+        };
+        // If the VM is busy, the next scheduled backup leads here again.
+        self.back_up_vm(&new).ok().map(drop)
     }
 
     fn set_backup_job(&mut self, id: ObjectId, job: Option<BackupJob>) {

@@ -197,6 +197,28 @@ fn backup_follows_its_vm_to_another_host() {
 }
 
 #[test]
+fn scheduled_backup_is_repeated_if_one_from_the_future_outranks_it() {
+    let mut lab = cluster();
+    let mut ahead = scheduled(&mut lab, LOCAL);
+    ahead.origin.started_at.0 += 2 * 86_400_000;
+    report(&mut lab, 1, &ahead, true).unwrap();
+    assert_eq!(jobs(&lab, 1), []);
+
+    // The VM's host does not know of that backup.
+    let request = scheduled(&mut lab, LOCAL);
+    let (metadata, statistics) = (Box::new(metadata(&request)), BackupStatistics::default());
+    let outcome = BackupOutcome::Complete { metadata, statistics };
+    let unaware = Box::new(BackupReport { request, outcome });
+    lab.apply(BackupCommand::Record { host: host(1), report: unaware }).unwrap();
+
+    let again = jobs(&lab, 1).remove(0);
+    assert_eq!(again.parent, Some(ahead.manifest));
+    report(&mut lab, 1, &again, true).unwrap();
+    assert_eq!(lab.state.latest_backup(vm(1)).unwrap().spec.manifest, again.manifest);
+    assert_eq!(jobs(&lab, 1), []);
+}
+
+#[test]
 fn running_and_protected_backups_cannot_be_deleted() {
     let (mut lab, backup) = (cluster(), object(1));
     let delete =
