@@ -163,6 +163,12 @@ fn host_does_not_get_back_a_vm_that_it_has_lost() {
     replay_site_for(1_021_902_343, Duration::from_secs(560));
 }
 
+/// The host that took the VM over is reinstalled, and the former host's agent restarts.
+#[test]
+fn host_with_an_outdated_set_stays_fenced() {
+    replay_site_for(70_666_596, Duration::from_secs(396));
+}
+
 fn replay_site(seed: u64) {
     replay_site_for(seed, Duration::from_secs(240));
 }
@@ -233,6 +239,7 @@ fn seeds_that_once_lost_data_lose_none() {
         733_837_507,   // The number of an action is used again after a restore.
         733_838_182,   // Disks from another host's trash overwrite the last replica.
         3_907_340_091, // A late report lists a backup that was purged.
+        3_422_852_355, // A restore forgets a guest that has arrived from a reinstalled source.
     ];
     for seed in seeds {
         let case = TestCase::new(seed, &limits);

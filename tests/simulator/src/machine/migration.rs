@@ -97,6 +97,10 @@ impl Machine {
             _ if self.hypervisor.domains().is_none() => TaskOutcome::Unreachable,
             _ if self.hypervisor.has_migrated(vm) => TaskOutcome::Done,
             _ if !is_wanted => abort("the migration was cancelled"),
+            // Like the agent, a source without a guest does not ask. That would clear the destination.
+            (SourceStep::Prepare { tries: 0 }, _) if !is_cold && !self.hypervisor.is_on(vm) => {
+                abort("the guest has stopped")
+            }
             (_, None) => abort("the destination is unreachable"),
             (SourceStep::Prepare { tries }, Some((peer, _, destination_incarnation))) => {
                 match peer.handle_prepare_migration(peer_now, vm, self.id, attempt) {
