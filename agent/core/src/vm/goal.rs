@@ -1,5 +1,6 @@
 //! Derives a VM's goal from its desired state, its migration role and the state of the host.
 
+use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{StopMode, TargetState};
 
 use super::VmReconciler;
@@ -33,7 +34,13 @@ impl VmReconciler {
         };
         let is_up = self.state.is_up();
         let is_missing = self.state == VmPhase::Absent && self.handover.was_received(self.role());
+        let is_aborted =
+            matches!(self.handover.outcome(self.role()), Some(MigrationOutcome::Aborted { .. }));
         match self.handover.goal(self.role(), goal) {
+            VmGoal::Remove(mode) => VmGoal::Remove(mode),
+            // A source without the domain has been reinstalled, and may have handed the VM over before.
+            // Only the control plane can rule that out, by ending the migration.
+            _ if is_aborted && self.state == VmPhase::Absent => VmGoal::Idle,
             // The VM migrated to this host, but its domain has disappeared. The domain must not be
             // recreated: the migration would then look successful, and the source host would delete
             // the only valid copy of the disks. Return `Resume`, because that goal never creates a

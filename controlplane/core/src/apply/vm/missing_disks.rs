@@ -59,6 +59,10 @@ impl Transaction<'_> {
                 status.withdraw_recreation();
                 status.migration.iter_mut().for_each(|it| it.has_source_rejoined = true);
             });
+            // The destination's report on a new revision shows whether it has taken the VM.
+            if vm.receiver().is_some() {
+                self.touch(vm.meta.id);
+            }
             // The restore may find no disks to move to the trash.
             if vm.status.restore.as_ref().is_some_and(|it| it.purpose == RestorePurpose::InPlace) {
                 self.set_replica_aside(vm.meta.id);

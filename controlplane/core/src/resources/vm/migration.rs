@@ -21,6 +21,7 @@
 
 use std::net::SocketAddr;
 
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
 use novacron_protocol::vm::{DiskRetention, StopMode, TargetState, VmState, VmStatus};
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
@@ -28,6 +29,7 @@ use novacron_protocol::{Generation, HostId};
 use serde::{Deserialize, Serialize};
 
 use super::{ObservedState, Vm};
+use crate::State;
 
 /// A migration in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,6 +184,7 @@ impl Vm {
     /// Returns the migration event, if any, implied by the VM status that `host` reported.
     pub(crate) fn migration_event(
         &self,
+        state: &State,
         host: HostId,
         report: &ObservedVm,
     ) -> Option<MigrationEvent> {
@@ -194,7 +197,9 @@ impl Vm {
                     Some(MigrationOutcome::Completed { attempt: of }) if *of == attempt => {
                         Some(MigrationEvent::Completed)
                     }
-                    Some(MigrationOutcome::Aborted { attempt: of, reason }) if *of == attempt => {
+                    Some(MigrationOutcome::Aborted { attempt: of, reason })
+                        if *of == attempt && !self.awaits_destination(state) =>
+                    {
                         Some(MigrationEvent::Aborted { reason: reason.clone() })
                     }
                     _ => None,
@@ -208,6 +213,18 @@ impl Vm {
             }
             _ => None,
         }
+    }
+
+    /// Whether the source of a migration has rejoined, and the destination has yet to report whether
+    /// the VM runs there. Until then, an abort could start the VM a second time.
+    pub(crate) fn awaits_destination(&self, state: &State) -> bool {
+        let migration = self.status.migration.as_ref().filter(|it| it.has_source_rejoined);
+        migration.is_some_and(|migration| {
+            self.receiver().and_then(|peer| state.host(peer)).is_some_and(|peer| {
+                peer.status.accepted < migration.revision
+                    && peer.status.connectivity != Connectivity::Down
+            })
+        })
     }
 
     /// The VM's host, assuming that any migration in progress succeeds.

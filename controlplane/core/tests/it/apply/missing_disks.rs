@@ -14,6 +14,7 @@ use novacron_protocol::backup::catalog::{
 };
 use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::storage::missing::DiskSource::{self, Backup, Empty, Replica};
 use novacron_protocol::storage::replica::{
     ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
@@ -211,6 +212,31 @@ fn vm_of_a_rejoined_host_is_reported_and_waits_for_the_choice_of_a_copy() {
     assert_eq!(run_leader(&mut lab), None);
     assert!(lab.conditions().iter().any(|it| it.starts_with("vm-disks-missing")));
     recover(&mut lab, Replica).unwrap();
+}
+
+#[test]
+fn abort_by_a_rejoined_source_waits_for_the_report_of_the_destination() {
+    for (there, owner) in [(VmState::Running, host(2)), (VmState::Paused, host(1))] {
+        let mut lab = cluster();
+        lab.apply(super::host_choice::migrate()).unwrap();
+        let token = lab.token_for(7, host(1));
+        lab.apply(ClusterCommand::Redeem(redemption(token, 9))).unwrap();
+        let observe = |lab: &mut Fixture, on, state, migration_outcome| {
+            let set = lab.state.desired_set(host(on)).unwrap();
+            let seen = ObservedVm::new(vm(1), set.vms[0].revision, state);
+            let vms = vec![ObservedVm { migration_outcome, ..seen }];
+            lab.apply(HostCommand::Observe { host: host(on), generation: set.generation, vms })
+                .unwrap();
+        };
+        let abort = Some(MigrationOutcome::Aborted { attempt: 1, reason: "no guest".to_owned() });
+
+        observe(&mut lab, 1, VmState::Absent, abort.clone());
+        assert!(status(&lab).migration.is_some(), "the source would start the VM");
+        observe(&mut lab, 2, there, None);
+        observe(&mut lab, 1, VmState::Absent, abort);
+        assert_eq!(status(&lab).host, Some(owner));
+        assert_eq!(status(&lab).migration.is_none(), owner == host(1));
+    }
 }
 
 #[test]
