@@ -553,7 +553,13 @@ impl Transaction<'_> {
             ports: held.ports.clone(),
             is_stale_copy: held.target == TargetState::Absent
                 && held.retention != DiskRetention::Volumes,
-            keeps_disks: held.retention == DiskRetention::All,
+            // Only the owner's record says whether a deletion goes through the trash.
+            keeps_disks: held.retention == DiskRetention::All
+                || (held.target == TargetState::Absent
+                    && matches!(
+                        held.migration_role,
+                        MigrationRole::HandedOver(_) | MigrationRole::Destination { .. }
+                    )),
             trash: held.trash,
             // The standby host may report later, and may have taken the VM over.
             standby: held.failover.clone().map(|plan| Standby { plan: *plan, pin: None }.into()),
