@@ -197,7 +197,14 @@ impl SiteWorld {
     }
 
     fn finish(&mut self, node: usize, incarnation: u32, work: AgentWork) -> Result<(), Violation> {
-        if self.is_hanging(node) && !matches!(work, AgentWork::PowerOff { .. }) {
+        let machine = &self.hosts[node].machine;
+        let waits_for_agent = match work {
+            AgentWork::PowerOff { .. } => false,
+            // The task of a process that has exited is lost, or in the hands of the hypervisor.
+            AgentWork::Task { .. } => machine.runs() && machine.incarnation == incarnation,
+            _ => true,
+        };
+        if self.is_hanging(node) && waits_for_agent {
             // The socket's buffer keeps a few messages.
             if !matches!(work, AgentWork::Receive(..)) || self.rng.chance(950) {
                 self.queue

@@ -169,6 +169,12 @@ fn host_with_an_outdated_set_stays_fenced() {
     replay_site_for(70_666_596, Duration::from_secs(396));
 }
 
+/// The source of a migration is reinstalled after the handover, and the destination has no uplink.
+#[test]
+fn reinstalled_source_does_not_start_a_vm_that_it_has_handed_over() {
+    replay_site_for(3_711_301_197, Duration::from_secs(600));
+}
+
 fn replay_site(seed: u64) {
     replay_site_for(seed, Duration::from_secs(240));
 }
@@ -240,6 +246,7 @@ fn seeds_that_once_lost_data_lose_none() {
         733_838_182,   // Disks from another host's trash overwrite the last replica.
         3_907_340_091, // A late report lists a backup that was purged.
         3_422_852_355, // A restore forgets a guest that has arrived from a reinstalled source.
+        19_577_361,    // After a restore, only a migration's source knows of a deletion.
     ];
     for seed in seeds {
         let case = TestCase::new(seed, &limits);
