@@ -676,7 +676,9 @@ impl SiteMember {
     /// Keeps those of `entries` that concern this host and are the newest of their VM.
     fn merge(&mut self, entries: impl IntoIterator<Item = (VmId, Ownership)>) {
         for (vm, entry) in entries {
-            if [entry.host, entry.standby].contains(&self.options.host)
+            // A mere offer by this host is from an earlier installation, and no one has lost a lease to it.
+            let is_gained = entry.host == self.options.host && entry.takeover.is_some();
+            if (is_gained || entry.standby == self.options.host)
                 && is_news(&self.assigned, vm, &entry)
                 && self.notes.takeovers.get(&vm).is_none_or(|known| entry.supersedes(known))
             {
