@@ -175,6 +175,12 @@ fn reinstalled_source_does_not_start_a_vm_that_it_has_handed_over() {
     replay_site_for(3_711_301_197, Duration::from_secs(600));
 }
 
+/// A restore lowers a VM's epoch, and a peer still has the record of the host's earlier installation.
+#[test]
+fn reinstalled_host_does_not_take_a_vm_that_it_once_offered() {
+    replay_site_for(2_671_337_337, Duration::from_secs(600));
+}
+
 fn replay_site(seed: u64) {
     replay_site_for(seed, Duration::from_secs(240));
 }
@@ -247,6 +253,7 @@ fn seeds_that_once_lost_data_lose_none() {
         3_907_340_091, // A late report lists a backup that was purged.
         3_422_852_355, // A restore forgets a guest that has arrived from a reinstalled source.
         19_577_361,    // After a restore, only a migration's source knows of a deletion.
+        3_394_333_060, // A deletion reaches the destination between the handover and its record.
     ];
     for seed in seeds {
         let case = TestCase::new(seed, &limits);

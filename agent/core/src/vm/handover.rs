@@ -98,7 +98,11 @@ impl Handover {
                 // disks at any moment.
                 InboundState::Opened => VmGoal::Idle,
                 InboundState::Discarding => VmGoal::Remove(StopMode::Force),
-                InboundState::Owned => resumed,
+                // Only the owner's record says whether a deletion keeps the disks.
+                InboundState::Owned => match resumed {
+                    VmGoal::Remove(mode) => VmGoal::Stop(mode),
+                    other => other,
+                },
             },
         }
     }
