@@ -181,6 +181,12 @@ fn reinstalled_host_does_not_take_a_vm_that_it_once_offered() {
     replay_site_for(2_671_337_337, Duration::from_secs(600));
 }
 
+/// The restored state still tells the host to remove the VMs that it has since taken back.
+#[test]
+fn vm_that_its_former_host_has_taken_back_is_known_after_a_restore() {
+    replay_site_for(2_703_612_110, Duration::from_secs(600));
+}
+
 fn replay_site(seed: u64) {
     replay_site_for(seed, Duration::from_secs(240));
 }

@@ -434,7 +434,11 @@ impl Transaction<'_> {
             return false;
         }
         let leftovers = self.host(host).into_iter().flat_map(|host| &host.status.leftovers);
-        if leftovers.clone().any(|left| left.id == held.id && left.revision >= held.revision) {
+        // A VM that the host has taken back has a higher epoch, and a revision of another host.
+        let is_left = |left: &DesiredVm| {
+            left.id == held.id && left.revision >= held.revision && left.epoch >= held.epoch
+        };
+        if leftovers.clone().any(is_left) {
             // The reported VM record is outdated: the VM has since failed over to another host.
             return false;
         }
