@@ -335,6 +335,11 @@ impl State {
         self.host(vm.status.host?)
     }
 
+    /// The destination of the migration of `vm`, until its switchover is recorded.
+    pub(crate) fn receiver_of(&self, vm: &Vm) -> Option<&Host> {
+        self.host(vm.receiver()?)
+    }
+
     /// The known state of `vm`, given the connectivity of its host.
     pub fn observed(&self, vm: &Vm) -> ObservedState {
         vm.observed(self.host_of(vm))

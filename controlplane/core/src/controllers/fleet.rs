@@ -322,7 +322,7 @@ impl FleetController {
             // What a host reports of a VM that it has taken over counts once that is recorded, and an
             // abort once the destination has answered.
             let is_early = !report.site.takeovers.is_empty()
-                || state.vms_on(*id).any(|vm| vm.awaits_destination(state));
+                || state.vms_on(*id).any(|vm| vm.awaits_destination(state.receiver_of(vm)));
             has_newer_set || !updates.is_empty() || is_early
         });
         commands
@@ -335,7 +335,7 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
         return host.confirms_leftover_removed(report);
     }
     let Some(vm) = state.vm(report.id) else { return false };
-    if vm.migration_event(state, host, report).is_some()
+    if vm.migration_event(host, report, state.receiver_of(vm)).is_some()
         || vm.move_report(host, report).is_some()
         || vm.disk_move_outcome(host, report).is_some()
     {

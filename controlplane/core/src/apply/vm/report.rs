@@ -43,7 +43,9 @@ impl Transaction<'_> {
         if let Some(news) = self.vm(report.id).and_then(|vm| vm.move_report(host, report)) {
             self.handle_move_report(report.id, news);
         }
-        let event = self.vm(report.id).and_then(|vm| vm.migration_event(self, host, report));
+        let event = self
+            .vm(report.id)
+            .and_then(|vm| vm.migration_event(host, report, self.receiver_of(vm)));
         if let Some(event) = event {
             self.handle_migration_event(report.id, event);
         }

@@ -29,7 +29,7 @@ use novacron_protocol::{Generation, HostId};
 use serde::{Deserialize, Serialize};
 
 use super::{ObservedState, Vm};
-use crate::State;
+use crate::resources::host::Host;
 
 /// A migration in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,11 +182,12 @@ impl Vm {
     }
 
     /// Returns the migration event, if any, implied by the VM status that `host` reported.
+    /// `receiver` is the record of the host [`Self::receiver`].
     pub(crate) fn migration_event(
         &self,
-        state: &State,
         host: HostId,
         report: &ObservedVm,
+        receiver: Option<&Host>,
     ) -> Option<MigrationEvent> {
         let migration = self.status.migration.as_ref()?;
         let attempt = migration.attempt;
@@ -198,7 +199,7 @@ impl Vm {
                         Some(MigrationEvent::Completed)
                     }
                     Some(MigrationOutcome::Aborted { attempt: of, reason })
-                        if *of == attempt && !self.awaits_destination(state) =>
+                        if *of == attempt && !self.awaits_destination(receiver) =>
                     {
                         Some(MigrationEvent::Aborted { reason: reason.clone() })
                     }
@@ -217,13 +218,11 @@ impl Vm {
 
     /// Whether the source of a migration has rejoined, and the destination has yet to report whether
     /// the VM runs there. Until then, an abort could start the VM a second time.
-    pub(crate) fn awaits_destination(&self, state: &State) -> bool {
+    pub(crate) fn awaits_destination(&self, receiver: Option<&Host>) -> bool {
         let migration = self.status.migration.as_ref().filter(|it| it.has_source_rejoined);
-        migration.is_some_and(|migration| {
-            self.receiver().and_then(|peer| state.host(peer)).is_some_and(|peer| {
-                peer.status.accepted < migration.revision
-                    && peer.status.connectivity != Connectivity::Down
-            })
+        migration.zip(receiver).is_some_and(|(migration, peer)| {
+            peer.status.accepted < migration.revision
+                && peer.status.connectivity != Connectivity::Down
         })
     }
 
