@@ -216,7 +216,7 @@ pub async fn run_with(
         migrations_tx,
     );
     let (site_peers, site_rx) = SitePeers::new(uplink.endpoint().clone());
-    site_peers.sync(found.desired.site.as_deref());
+    site_peers.sync(&found.desired);
     uplink.receive(inbound, replica_store.clone(), Arc::clone(&images), site_peers.clone());
     let downloads = needs_images.then(|| (Arc::clone(&images), uplink.blobs()));
     let stock = StandbyStock::start(downloads, replica_store.watch());

@@ -13,8 +13,9 @@ use novacron_protocol::HostId;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::site::{DesiredSite, SiteMessage};
+use novacron_protocol::wire::site::SiteMessage;
 use novacron_transport::{CloseReason, Endpoint, RevokedSet, Session};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -55,17 +56,18 @@ impl SitePeers {
         (Self { endpoint, links: Arc::default(), messages_tx }, messages_rx)
     }
 
-    /// Follows the host's view of its site.
-    pub(crate) fn sync(&self, site: Option<&DesiredSite>) {
+    /// Follows the host's view of its site, and the revocations of other hosts.
+    pub(crate) fn sync(&self, desired: &DesiredSet) {
+        let site = desired.site.as_deref();
         let peers = || site.into_iter().flat_map(|site| &site.peers);
         let others = site.into_iter().flat_map(|site| &site.others).map(|id| (*id, None));
         let wanted = BTreeMap::from_iter(peers().map(|peer| (peer.id, peer.address)).chain(others));
         self.endpoint.identity().set_site_peers(wanted.keys().copied().collect());
-        let replaced = peers().filter_map(|peer| Some((Peer::Host(peer.id), peer.rejoined_at?)));
-        let rejoined = site.into_iter().flat_map(|site| &site.rejoined);
+        let replaced = peers().filter_map(|peer| Some((Peer::Host(peer.id), peer.enrolment?)));
+        let further = site.into_iter().flat_map(|site| &site.enrolments).chain(&desired.enrolments);
         let removed = site.into_iter().flat_map(|site| &site.removed);
         self.endpoint.set_revoked(RevokedSet {
-            replaced: replaced.chain(rejoined.map(|(id, at)| (Peer::Host(*id), *at))).collect(),
+            replaced: replaced.chain(further.map(|(id, at)| (Peer::Host(*id), *at))).collect(),
             peers: removed.map(|id| Peer::Host(*id)).collect(),
             ..RevokedSet::default()
         });

@@ -150,7 +150,7 @@ impl Agent {
         let desired = self.core.desired();
         if self.trusted_at.replace(desired.generation) != Some(desired.generation) {
             uplink.endpoint().set_foreign_trust(desired.foreign_clusters.clone());
-            self.site_peers.sync(desired.site.as_deref());
+            self.site_peers.sync(desired);
             self.credentials_tx.send_replace(site_page::credentials(desired));
             self.update_link_caps();
         }
@@ -456,7 +456,8 @@ impl Agent {
                 member,
                 ConnectError::Rejected { rejection: HelloRejection::Revoked, .. },
             ) => {
-                let text = "this host was removed from the cluster and will not start VMs";
+                let text =
+                    "this host was revoked or removed from the cluster and will not start VMs";
                 if self.failures.insert(member, text.to_owned()).as_deref() != Some(text) {
                     tracing::error!(%member, "{text}");
                 }

@@ -3,6 +3,7 @@
 mod drain;
 pub(super) mod power;
 mod replace;
+mod revoke;
 mod site_move;
 
 use clap::Subcommand;
@@ -10,9 +11,9 @@ use novacron_api::host::{
     ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, RenameHost,
 };
 use novacron_client::JsonResponse;
-use novacron_protocol::Name;
 use novacron_protocol::host::{Connectivity, HostPlatform, ResourceAmounts};
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
+use novacron_protocol::{Name, UtcTime};
 
 use super::scheduling::{cloud, rules};
 use super::{metrics, resource};
@@ -144,6 +145,14 @@ pub(crate) enum HostCommand {
     /// Prints a join token, unless the machine has rejoined already. Each VM whose disks it lacks
     /// then starts from its newest replica or backup. Make sure that the old machine stays off.
     Replace(replace::ReplaceArgs),
+    /// Lock a stolen or compromised host out at once, and list what it had access to
+    ///
+    /// Its HA VMs fail over as in a network partition. It keeps its other VMs until you replace or
+    /// delete it. Repeat the command to see the list again.
+    Revoke {
+        /// Name or ID of the host
+        host: String,
+    },
     /// Remove an empty host and revoke its agent's certificate
     #[command(alias = "remove")]
     Delete {
@@ -202,6 +211,9 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             site_move::note_unprotected(invocation, former, site.as_str())
         }
         HostCommand::Replace(args) => replace::run(invocation, &args),
+        HostCommand::Revoke { host } => {
+            revoke::report(invocation, &client.post_empty(&path(&host, "revoke")?)?)
+        }
         HostCommand::Bmc(args) => power::set_bmc(invocation, args),
         HostCommand::Power(args) => power::power(invocation, &args),
         HostCommand::Fence { host, force } => {
@@ -256,6 +268,14 @@ pub(crate) fn tone(connectivity: Connectivity) -> Tone {
     }
 }
 
+/// Returns the host's state, its tone, and when it began.
+fn state_of(host: &HostView) -> (String, Tone, UtcTime) {
+    match host.revoked_at {
+        Some(at) => ("revoked".to_owned(), Tone::Bad, at),
+        None => (host.connectivity.to_string(), tone(host.connectivity), host.connectivity_since),
+    }
+}
+
 /// Formats usage against capacity, such as `3/16`.
 fn share(
     capacity: Option<&ResourceAmounts>,
@@ -284,10 +304,11 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
             (None, true) => " (witness)",
             (None, false) => "",
         };
+        let (state, tone, since) = state_of(host);
         let mut row = vec![
             Cell::new(&host.meta.name),
-            Cell::toned(format!("{}{kind}", host.connectivity), tone(host.connectivity)),
-            Cell::new(age::since(host.connectivity_since, invocation.now)),
+            Cell::toned(format!("{state}{kind}"), tone),
+            Cell::new(age::since(since, invocation.now)),
             match (host.drain, &host.spec.cordon, host.vms) {
                 (Some(_), ..) => Cell::toned("draining", Tone::Warn),
                 (None, Some(_), 0) => Cell::toned("empty", Tone::Warn),
@@ -334,7 +355,8 @@ fn domains(invocation: &Invocation, domains: &[DomainView]) -> String {
 fn show(invocation: &Invocation, host: &HostView) -> String {
     let now = invocation.now;
     let mut fields = Fields::default();
-    let state = format!("{} for {}", host.connectivity, age::since(host.connectivity_since, now));
+    let (state, tone, since) = state_of(host);
+    let state = format!("{state} for {}", age::since(since, now));
     let amounts =
         |of: &ResourceAmounts| format!("{} CPUs, {}, {} disk", of.cpus, of.memory, of.disk);
     let pool = |pool: &PoolView| format!("{}: {} of {} free", pool.name, pool.free, pool.capacity);
@@ -342,7 +364,7 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     fields
         .push("name", Cell::new(&host.meta.name))
         .push("id", Cell::new(host.meta.id))
-        .push("state", Cell::toned(state, tone(host.connectivity)))
+        .push("state", Cell::toned(state, tone))
         .push("cordon", Cell::or_dash(host.spec.cordon.as_ref()))
         .push("hypervisor", Cell::or_dash(host.hypervisor.as_ref()))
         .push("agent", Cell::or_dash(host.agent_version.as_ref()))

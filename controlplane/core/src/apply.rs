@@ -220,6 +220,7 @@ impl Transaction<'_> {
             C::Rename { host, name } => self.rename_host(*host, name),
             C::SetBmc { host, bmc } => self.set_bmc(*host, bmc.as_deref()),
             C::RequestPower { host, action, force } => self.request_power(*host, *action, *force),
+            C::Revoke { host } => self.revoke_host(*host),
             C::Replace { host } => self.replace_host(*host),
             C::Adopt { host, inventory, site } => self.adopt_host(*host, inventory, site.as_ref()),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),

@@ -102,6 +102,8 @@ conditions! {
     Hosts {
         "host-down": Failure, Some("host-unreachable"), each!(host_down),
             "restart the host, or remove it with `novacron host delete NAME --lost`";
+        "host-revoked": Outage, GENERAL, each!(host_revoked),
+            "run `novacron host revoke NAME` for what to change; then `novacron host replace NAME`, or `novacron host delete NAME --lost`";
         "host-unreachable": Outage, Some("host-unreachable"), each!(host_unreachable),
             "check that novacron-agent is running, that the host's clock is right, and that it reaches the members over \
              UDP; if it is definitely powered off, run `novacron host confirm-down NAME`";

@@ -23,6 +23,7 @@ mod recovery;
 pub mod references;
 mod repository;
 mod reservation;
+mod revocation;
 mod schedule;
 pub mod sealed;
 pub mod selection;
@@ -442,11 +443,6 @@ impl State {
         self.token(token)?.spec.host
     }
 
-    /// Hosts that rejoined, and when. Their earlier certificates are revoked.
-    pub fn rejoined(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
-        self.rejoined.iter().map(|(host, at)| (*host, *at))
-    }
-
     /// The latest restore from a backup or recovery from quorum loss.
     pub fn last_restore(&self) -> Option<&RestoreInfo> {
         self.last_restore.as_ref()
@@ -469,10 +465,10 @@ impl State {
     }
 
     /// Builds the desired state for `host`'s agent: its VMs and disk replicas. Returns `None` if
-    /// the host is unknown or has not reported its VMs since a restore, and in recovery mode.
+    /// the host is unknown or revoked, or has not reported its VMs since a restore, and in recovery mode.
     pub fn desired_set(&self, host: HostId) -> Option<DesiredSet> {
-        let host =
-            self.host(host).filter(|host| host.is_reconciled() && self.recovery_mode.is_none())?;
+        let host = self.host(host).filter(|host| host.is_reconciled() && !host.is_revoked());
+        let host = host.filter(|_| self.recovery_mode.is_none())?;
         let has_plans = host.status.site.is_some() && self.room_beside_site(host.meta.id).is_some();
         let placed = self.vms_on(host.meta.id).map(|vm| {
             let standby = vm
@@ -507,6 +503,7 @@ impl State {
         Some(Self::fit_firewall(DesiredSet {
             generation,
             disarmed,
+            enrolments: self.partner_enrolments(&vms, &replicas),
             vms,
             replicas,
             site: host.status.site.as_deref().cloned().map(Box::new),

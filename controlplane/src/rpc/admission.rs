@@ -17,7 +17,7 @@ use novacron_protocol::wire::join::{
     MemberWelcome, ReenrolRequest,
 };
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{HostId, MemberId, Millis, RequestId};
+use novacron_protocol::{Digest, HostId, LogIndex, MemberId, Millis, RequestId, Timestamp};
 use novacron_transport::pki::authority::key_digest;
 use novacron_transport::pki::trust::check_contact;
 use novacron_transport::{AuthorityError, JoinExchange, Peer, RevokedSet};
@@ -73,17 +73,23 @@ impl Admission {
         }
     }
 
-    /// Signs a DER certificate signing request for a registered host.
+    /// Signs a DER certificate signing request for a registered host, whose present certificate is
+    /// from `enrolment`.
     ///
     /// # Errors
     /// If the host was removed or the request is invalid.
-    pub fn renew_host(&self, csr: &[u8], host: HostId) -> Result<Vec<u8>, String> {
+    pub fn renew_host(
+        &self,
+        csr: &[u8],
+        host: HostId,
+        enrolment: Timestamp,
+    ) -> Result<Vec<u8>, String> {
         if self.cluster.state().host(host).is_none() {
             return Err("this host was removed".to_owned());
         }
         self.authority
             .current()
-            .sign_host(csr, host, self.certificate_ttl)
+            .sign_enrolled_host(csr, host, enrolment, self.certificate_ttl)
             .map_err(|error| error.to_string())
     }
 
@@ -134,7 +140,9 @@ impl Admission {
         let mut members = addresses(&self.cluster.state());
         match (outcome, &request.member) {
             (Outcome::Host(host), _) => {
-                let certificate = authority.sign_host(csr, host, ttl).map_err(invalid)?;
+                let enrolment = self.enrolment_of(host, key, written.index).await?;
+                let certificate =
+                    authority.sign_enrolled_host(csr, host, enrolment, ttl).map_err(invalid)?;
                 tracing::info!(%host, "host joined");
                 Ok(JoinResponse::Host(HostWelcome { cluster, host, certificate, trust, members }))
             }
@@ -151,6 +159,26 @@ impl Admission {
             }
             (other, _) => Err(JoinRejection::Rejected(format!("unexpected outcome {other:?}"))),
         }
+    }
+
+    /// Returns the enrolment of `host`, which the log entry `index` has admitted with `key`.
+    async fn enrolment_of(
+        &self,
+        host: HostId,
+        key: Digest,
+        index: LogIndex,
+    ) -> Result<Timestamp, JoinRejection> {
+        let mut states = self.cluster.watch();
+        let state = states.wait_for(|state| state.applied() >= index).await;
+        let state =
+            state.map_err(|_| JoinRejection::Unavailable("the member is stopping".to_owned()))?;
+        // The enrolment of a later join must not go to this key.
+        if state.host(host).is_none_or(|it| it.status.key != Some(key)) {
+            return Err(JoinRejection::Rejected(
+                "the host was revoked or has joined again".to_owned(),
+            ));
+        }
+        Ok(state.oldest_enrolment(host).unwrap_or_default())
     }
 
     /// Issues a certificate to a host that holds the key of one that expired or has a retired CA.
@@ -177,8 +205,9 @@ impl Admission {
         state
             .check_reenrolment(host, now - old.not_after, self.grace)
             .map_err(rejection_to_wire)?;
-        let certificate =
-            authority.sign_host(&request.csr, host, self.certificate_ttl).map_err(invalid)?;
+        let certificate = authority
+            .sign_enrolled_host(&request.csr, host, old.enrolment, self.certificate_ttl)
+            .map_err(invalid)?;
         let command = HostCommand::RecordReenrolment { host }.into();
         let envelope = self.audited(from, format!("re-enrol host {host}"), command);
         let written = self.cluster.propose(envelope).await.map_err(unavailable)?;
@@ -247,7 +276,7 @@ impl Admission {
 pub(crate) fn revoked_in(state: &State) -> RevokedSet {
     RevokedSet {
         peers: state.revoked().copied().collect(),
-        replaced: state.rejoined().map(|(host, at)| (Peer::Host(host), at)).collect(),
+        replaced: state.oldest_enrolments().map(|(host, at)| (Peer::Host(host), at)).collect(),
         first_member: state.last_restore().map(|from| from.first_member).unwrap_or_default(),
         ..RevokedSet::default()
     }

@@ -23,7 +23,8 @@ use novacron_protocol::wire::telemetry::{TelemetryRequest, TelemetryResponse};
 use novacron_protocol::{HostId, MemberId, Millis, Term, VmId};
 use novacron_repository::access::StepServer;
 use novacron_transport::{
-    CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, Session, SessionError,
+    CloseReason, Endpoint, IdentityStore, IncomingCall, IncomingPeer, PeerCertificate, Session,
+    SessionError,
 };
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Semaphore, SetOnce, mpsc, watch};
@@ -367,7 +368,7 @@ impl SessionServer {
             return call.respond(&CallResponse::Proposed(proposed)).await;
         }
         let response = match (call.request().clone(), peer) {
-            (CallRequest::RenewCertificate { csr }, _) => self.renew(peer, &csr),
+            (CallRequest::RenewCertificate { csr }, _) => self.renew(&session.certificate(), &csr),
             (CallRequest::Maintenance(step), Peer::Member(_)) => {
                 // Members receive only probes, which are quick and can be repeated.
                 CallResponse::Maintenance(StepServer::default().handle(&step).await)
@@ -519,9 +520,9 @@ impl SessionServer {
         written.applied.map(drop).map_err(|rejection| CallRejection::Rejected(rejection.message))
     }
 
-    fn renew(&self, peer: Peer, csr: &[u8]) -> CallResponse {
-        let signed = match peer {
-            Peer::Host(host) => self.admission.renew_host(csr, host),
+    fn renew(&self, old: &PeerCertificate, csr: &[u8]) -> CallResponse {
+        let signed = match old.peer {
+            Peer::Host(host) => self.admission.renew_host(csr, host, old.enrolment),
             Peer::Member(member) => self.admission.renew_member(csr, member),
         };
         match signed {

@@ -63,6 +63,29 @@ pub enum LostVms {
     All,
 }
 
+/// Response of `POST /hosts/{host}/revoke`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct HostRevocation {
+    pub host: HostView,
+    /// What the host had access to when it was revoked, and still exists.
+    pub exposed: Vec<ExposedObject>,
+    /// Number of further objects, which the caller may not read.
+    pub omitted: u64,
+}
+
+/// An object whose data or credentials a revoked host may hold.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ExposedObject {
+    /// Singular name of its kind, such as `vm`.
+    pub kind: String,
+    /// `null` if the cluster owns it.
+    pub project: Option<Name>,
+    /// Its name, or the id of a join token.
+    pub name: String,
+    /// What an admin must do if the host was stolen or compromised.
+    pub advice: String,
+}
+
 /// A libvirt domain that this cluster does not manage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DomainView {
@@ -109,6 +132,9 @@ pub struct HostView {
     pub spec: HostSpec,
     pub connectivity: Connectivity,
     pub connectivity_since: UtcTime,
+    /// When the host was revoked. Absent unless it is locked out now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revoked_at: Option<UtcTime>,
     /// Software version of the agent. This field, `hypervisor` and `capacity` are `null` until the
     /// agent first connects.
     pub agent_version: Option<String>,

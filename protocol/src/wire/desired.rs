@@ -29,7 +29,7 @@ use crate::vm::{
     PlatformPin, StopMode, TargetState, VmSpec, VmState,
 };
 use crate::wire::site::{DesiredSite, FailoverPlan};
-use crate::{ClusterId, Generation, Name, ObjectId, VmId};
+use crate::{ClusterId, Generation, HostId, Name, ObjectId, Timestamp, VmId};
 
 /// The desired state of one VM, as sent by the leader to the VM's host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,6 +166,10 @@ pub struct DesiredSet {
     /// replicas that are not listed here. It makes an exception for a VM that is failing over to
     /// this host, because that VM's disks are created from the replica.
     pub replicas: Vec<DesiredReplica>,
+    /// The [`SitePeer::enrolment`](crate::wire::site::SitePeer::enrolment) of the hosts at the other
+    /// end of a migration or replica, which may be in another site.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub enrolments: BTreeMap<HostId, Timestamp>,
     /// Backups that this host must make.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<DesiredBackup>,

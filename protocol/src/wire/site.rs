@@ -112,9 +112,9 @@ pub struct DesiredSite {
     /// The site's remaining hosts, if this host votes on their leases.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub others: BTreeSet<HostId>,
-    /// The [`SitePeer::rejoined_at`] of those `others` that have one.
+    /// The [`SitePeer::enrolment`] of those `others` that have one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub rejoined: BTreeMap<HostId, Timestamp>,
+    pub enrolments: BTreeMap<HostId, Timestamp>,
     /// Former `peers` and `others` that were removed from the cluster. Their certificates are revoked.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed: BTreeSet<HostId>,
@@ -134,9 +134,9 @@ pub struct SitePeer {
     /// The host may run no HA VMs while its desired set is older, because it lists VMs that the
     /// control plane has moved away.
     pub fence: Generation,
-    /// When the host rejoined with a new key. Its earlier certificates are revoked.
+    /// The oldest enrolment whose certificates are valid, if the host has rejoined or is revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rejoined_at: Option<Timestamp>,
+    pub enrolment: Option<Timestamp>,
     /// Only the voters of a site get each other's BMCs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bmc: Option<Box<BmcAccess>>,

@@ -82,7 +82,7 @@ impl UplinkState {
                  asks for a new one, and must join again if that is refused"
             }
             Self::Removed => {
-                "the control plane has removed this host from the cluster; call your administrator"
+                "the control plane has revoked or removed this host; call your administrator"
             }
             Self::NoLeader => {
                 "this host reaches the control plane, but no leader of it, so nothing can be \

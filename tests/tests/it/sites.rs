@@ -4,6 +4,7 @@ mod backups;
 mod page;
 mod power;
 mod recovery;
+mod revocation;
 mod witness;
 
 use std::fs;

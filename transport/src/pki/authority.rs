@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use novacron_protocol::identity::pki::{CaCertificates, TrustBundle};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ClusterId, DialAddress, Digest, HostId, MemberId};
+use novacron_protocol::{ClusterId, DialAddress, Digest, HostId, MemberId, Timestamp};
 use pem::Pem;
 use rcgen::PublicKeyData as _;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
-    date_time_ymd,
+    DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
+    SerialNumber, date_time_ymd,
 };
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 
 use crate::clock;
-use crate::pki::certificate::{authority_cluster, spiffe_authority_uri, spiffe_uri};
+use crate::pki::certificate::{ENROLMENT_OID, authority_cluster, spiffe_authority_uri, spiffe_uri};
 use crate::pki::signature::DesiredStateKey;
 use crate::pki::{pem_file, trust};
 
@@ -189,7 +189,7 @@ impl ClusterAuthority {
         fingerprint(&self.certificate)
     }
 
-    /// Issues a host certificate (DER) for the public key in `csr`.
+    /// Issues a certificate (DER) for the public key in `csr`, to a host that has never rejoined.
     ///
     /// # Errors
     /// [`AuthorityError::BadRequest`] if the CSR is invalid.
@@ -199,7 +199,21 @@ impl ClusterAuthority {
         host: HostId,
         ttl: Duration,
     ) -> Result<Vec<u8>, AuthorityError> {
-        self.sign(csr, Peer::Host(host), &[], ttl)
+        self.sign_enrolled_host(csr, host, Timestamp(0), ttl)
+    }
+
+    /// Like [`Self::sign_host`], with the given [`enrolment`](super::certificate::PeerCertificate::enrolment).
+    ///
+    /// # Errors
+    /// [`AuthorityError::BadRequest`] if the CSR is invalid.
+    pub fn sign_enrolled_host(
+        &self,
+        csr: &[u8],
+        host: HostId,
+        enrolment: Timestamp,
+        ttl: Duration,
+    ) -> Result<Vec<u8>, AuthorityError> {
+        self.sign(csr, Peer::Host(host), Some(enrolment), &[], ttl)
     }
 
     /// Issues a member certificate (DER). The HTTPS API uses the same certificate, so it also names
@@ -222,13 +236,14 @@ impl ClusterAuthority {
             names.push(SanType::DnsName(name.try_into().map_err(AuthorityError::Signing)?));
         }
         names.dedup();
-        self.sign(csr, Peer::Member(member), &names, ttl)
+        self.sign(csr, Peer::Member(member), None, &names, ttl)
     }
 
     fn sign(
         &self,
         csr: &[u8],
         peer: Peer,
+        enrolment: Option<Timestamp>,
         names: &[SanType],
         ttl: Duration,
     ) -> Result<Vec<u8>, AuthorityError> {
@@ -237,6 +252,11 @@ impl ClusterAuthority {
         set_validity(&mut params, BACKDATE.min(ttl / 10), ttl);
         params.serial_number = Some(new_serial());
         params.distinguished_name = common_name(peer.to_string());
+        if let Some(Timestamp(number)) = enrolment {
+            let digits = number.to_string().try_into().expect("digits are printable");
+            let attribute = DnType::CustomDnType(ENROLMENT_OID.to_vec());
+            params.distinguished_name.push(attribute, DnValue::PrintableString(digits));
+        }
         params.subject_alt_names = vec![uri(spiffe_uri(self.cluster, peer))];
         params.subject_alt_names.extend_from_slice(names);
         params.is_ca = IsCa::ExplicitNoCa;

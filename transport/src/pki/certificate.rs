@@ -7,10 +7,11 @@
 use std::fmt;
 
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{ClusterId, Digest, Timestamp};
+use novacron_protocol::{ClusterId, Digest, Millis, Timestamp};
 use novacron_transport_core::certificate::ValidityPeriod;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
+use x509_parser::der_parser::Oid;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// A certificate's serial number: a random positive 16-byte integer, unique within the cluster.
@@ -33,7 +34,16 @@ pub struct PeerCertificate {
     pub issuer: Digest,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
+    /// Identifies the join that a host's certificate descends from. Renewals change the key but keep
+    /// this value. It is 0 for the first join, and grows with each rejoin.
+    pub enrolment: Timestamp,
 }
+
+/// The subject attribute that holds [`PeerCertificate::enrolment`] in decimal: `serialNumber` (RFC 4519).
+pub(super) const ENROLMENT_OID: [u64; 4] = [2, 5, 4, 5];
+/// A certificate of release 0.2.0 names no enrolment, and counts as from one at its `not_before` plus
+/// this margin, which covers backdating and skewed clocks.
+const UNNAMED_ENROLMENT_MARGIN: Millis = Millis(10 * 60 * 1000);
 
 impl PeerCertificate {
     /// Parses a DER certificate without checking its signature or expiry.
@@ -50,13 +60,15 @@ impl PeerCertificate {
             .try_into()
             .map(Serial)
             .map_err(|_| malformed("its serial number is not 16 bytes long"))?;
+        let not_before = timestamp(certificate.validity().not_before.timestamp());
         Ok(Self {
             cluster,
             peer,
             serial,
             issuer: Digest::of(certificate.issuer().as_raw()),
-            not_before: timestamp(certificate.validity().not_before.timestamp()),
+            not_before,
             not_after: timestamp(certificate.validity().not_after.timestamp()),
+            enrolment: enrolment(&certificate)?.unwrap_or(not_before + UNNAMED_ENROLMENT_MARGIN),
         })
     }
 
@@ -176,6 +188,13 @@ fn only_uri(certificate: &X509Certificate<'_>) -> Result<String, CertificateErro
         (Some(uri), None) => Ok(uri),
         _ => Err(malformed("expected exactly one URI name")),
     }
+}
+
+fn enrolment(certificate: &X509Certificate<'_>) -> Result<Option<Timestamp>, CertificateError> {
+    let oid = Oid::from(&ENROLMENT_OID).expect("the constant is a valid OID");
+    let Some(attribute) = certificate.subject().iter_by_oid(&oid).next() else { return Ok(None) };
+    let number = attribute.as_str().ok().and_then(|text| text.parse().ok());
+    number.map(|it| Some(Timestamp(it))).ok_or_else(|| malformed("its enrolment is not a number"))
 }
 
 fn timestamp(seconds: i64) -> Timestamp {

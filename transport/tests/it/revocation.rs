@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
+use novacron_protocol::{Millis, Timestamp};
 use novacron_transport::{
-    CloseReason, ConnectError, EndpointOptions, IdentityStore, RevokedSet, SessionError,
+    CloseReason, ConnectError, EndpointOptions, IdentityStore, KeyRequest, PeerCertificate,
+    RevokedSet, SessionError,
 };
 
 use crate::cluster::{
@@ -45,6 +47,37 @@ async fn revoking_a_serial_closes_its_live_session_even_after_renewal() {
     // Only the old serial number is revoked, so the host can reconnect with its renewed
     // certificate.
     SessionPair::between(pair.host_endpoint, pair.member_endpoint).await;
+}
+
+#[test]
+fn a_rejoin_revokes_the_certificates_of_earlier_enrolments_however_new_they_are() {
+    let (cluster, key) = (Cluster::new(), KeyRequest::generate().unwrap());
+    let certificate = |host, enrolment| {
+        let ttl = std::time::Duration::from_secs(60);
+        let der = cluster.authority.sign_enrolled_host(
+            key.csr(),
+            host_id(host),
+            Timestamp(enrolment),
+            ttl,
+        );
+        PeerCertificate::from_der(&der.unwrap()).unwrap()
+    };
+    let replaced = [(Peer::Host(host_id(1)), Timestamp(5))].into();
+    let revoked = RevokedSet { replaced, ..RevokedSet::default() };
+    let covered = [(1, 0), (1, 4), (1, 5), (1, 6), (2, 0)]
+        .map(|(host, at)| revoked.covers(&certificate(host, at)));
+    assert_eq!(covered, [true, true, false, false, false]);
+}
+
+#[test]
+fn a_certificate_without_an_enrolment_counts_from_its_issue() {
+    let cluster = Cluster::new();
+    let unnamed = cluster.member(1).info().clone();
+    let is_covered = |minutes: u64| {
+        let replaced = [(unnamed.peer, unnamed.not_before + Millis(minutes * 60_000))].into();
+        RevokedSet { replaced, ..RevokedSet::default() }.covers(&unnamed)
+    };
+    assert_eq!([10, 11].map(is_covered), [false, true]);
 }
 
 #[tokio::test]

@@ -168,7 +168,7 @@ mod tests {
             is_voter: true,
             is_down: false,
             fence: Generation(0),
-            rejoined_at: None,
+            enrolment: None,
             bmc: Some(Box::new(BmcAccess { settings, password: BmcPassword::default() })),
         };
         DesiredSite { has_bmc, peers: vec![peer], ..empty_site() }

@@ -34,7 +34,7 @@ pub(crate) fn empty_site() -> DesiredSite {
         has_bmc: false,
         peers: Vec::new(),
         others: [].into(),
-        rejoined: [].into(),
+        enrolments: [].into(),
         removed: [].into(),
         credentials: Vec::new(),
     }

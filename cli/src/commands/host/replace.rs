@@ -28,7 +28,7 @@ pub(super) fn run(invocation: &Invocation, args: &ReplaceArgs) -> CliResult {
         "The VMs of {} recover from their newest copies. `novacron doctor` names any that need your choice.\n",
         host.view.meta.name
     );
-    if host.view.connectivity == Connectivity::Connected {
+    if host.view.connectivity == Connectivity::Connected && host.view.revoked_at.is_none() {
         return invocation.output.print(&host.value, outlook);
     }
     let request = CreateToken {

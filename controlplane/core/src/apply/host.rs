@@ -6,6 +6,7 @@ mod failover;
 mod ha;
 mod power;
 mod resync;
+mod revocation;
 
 use std::collections::BTreeSet;
 

@@ -95,6 +95,8 @@ pub enum HostCommand {
     /// Admits and records a request to a host's BMC, before it is sent. Without `force`, it must not
     /// cut the power of a host that is up and has VMs.
     RequestPower { host: HostId, action: PowerAction, force: bool },
+    /// Revokes all certificates of a host until it rejoins.
+    Revoke { host: HostId },
 }
 
 impl HostCommand {
@@ -136,6 +138,7 @@ impl HostCommand {
             | Self::RemoveLost { .. }
             | Self::Replace { .. }
             | Self::Rename { .. }
+            | Self::Revoke { .. }
             | Self::Adopt { .. }
             | Self::ResyncPools { .. }
             | Self::ResyncReplicas { .. }

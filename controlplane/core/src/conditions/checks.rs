@@ -44,8 +44,13 @@ pub(super) fn host_down(survey: &Survey<'_>, host: &Host) -> Option<String> {
         .then(|| format!("{host} is down"))
 }
 
+pub(super) fn host_revoked(_: &Survey<'_>, host: &Host) -> Option<String> {
+    host.is_revoked().then(|| format!("{host} is revoked; any VMs on it may still be running"))
+}
+
 pub(super) fn host_unreachable(survey: &Survey<'_>, host: &Host) -> Option<String> {
     (host.status.connectivity == Connectivity::Disconnected
+        && !host.is_revoked()
         && !survey.state.is_in_maintenance(host))
     .then(|| match host.is_witness() {
         true => format!("witness {host} is unreachable"),

@@ -30,6 +30,8 @@ pub enum FilterReason {
     NotConnected(Connectivity),
     #[error("it is cordoned: {0}")]
     Cordoned(String),
+    #[error("it is revoked")]
+    Revoked,
     #[error("it is shutting down")]
     ShuttingDown,
     #[error("it is a witness host")]
@@ -386,7 +388,9 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
         return vec![FilterReason::Cloud(conflict)];
     }
     let mut reasons = Vec::from_iter(cloud::size_conflict(vm, host).map(FilterReason::Cloud));
-    if !host.is_connected() {
+    if host.is_revoked() {
+        reasons.push(FilterReason::Revoked);
+    } else if !host.is_connected() {
         reasons.push(FilterReason::NotConnected(host.status.connectivity));
     }
     if let Some(reason) = &host.spec.cordon {

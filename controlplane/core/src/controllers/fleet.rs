@@ -233,7 +233,7 @@ impl FleetController {
             let host = state.host(id);
             self.liveness.handle_host(id, host);
             self.new_inventories.insert(id);
-            if host.is_none() {
+            if host.is_none_or(Host::is_revoked) {
                 self.inventories.remove(&id);
                 self.reports.remove(&id);
                 self.overriding.remove(&id);

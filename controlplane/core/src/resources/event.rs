@@ -160,6 +160,9 @@ pub enum EventKind {
     /// An admin announced that another machine, or a new installation, takes the host's place.
     #[strum(to_string = "host.replaced")]
     HostReplaced,
+    /// An admin revoked all certificates of a host.
+    #[strum(to_string = "host.revoked")]
+    HostRevoked,
     /// Deleted or replaced data has arrived in the trash.
     #[strum(to_string = "trash.added")]
     TrashAdded,

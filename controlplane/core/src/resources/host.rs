@@ -26,6 +26,7 @@ use novacron_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::resources::ResourceId;
 use crate::resources::restore::HostRecovery;
 use crate::store::{Object, Spec};
 
@@ -73,6 +74,7 @@ impl Spec for HostSpec {
     fn keys(host: &Host) -> Vec<HostKey> {
         let keys = [
             (!host.is_connected()).then_some(HostKey::Unreachable),
+            host.is_revoked().then_some(HostKey::Revoked),
             host.spec.cordon.is_some().then_some(HostKey::Cordoned),
             host.status.drain.is_some().then_some(HostKey::Draining),
             host.cloud().is_some().then_some(HostKey::Cloud),
@@ -107,6 +109,7 @@ pub enum HostKey {
     Platform(Arc<HostPlatform>),
     /// Indexes the hosts that are joining, disconnected or down.
     Unreachable,
+    Revoked,
     Cordoned,
     Draining,
     NeedsResync,
@@ -217,8 +220,14 @@ pub struct HostStatus {
     /// the trash entry. `None` is the default project.
     pub retained_replicas: BTreeMap<VmId, Option<Name>>,
     /// BLAKE3 hash of the public key with which the host joined. `None` if the cluster was restored
-    /// from a backup that predates the join.
+    /// from a backup that predates the join, or the host is revoked.
     pub key: Option<Digest>,
+    /// Set from the revocation of all the host's certificates until it rejoins.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revoked_at: Option<Timestamp>,
+    /// The resources whose data or credentials the host may have held when it was revoked.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exposed: Vec<ResourceId>,
     /// CPUs, memory and disk space reserved for the VMs and disk replicas on this host.
     pub allocated: ResourceUsage,
     /// Whether the host has yet to report its VMs after a control-plane restore. It receives no
@@ -262,6 +271,8 @@ impl Default for HostStatus {
             leftovers: Vec::new(),
             retained_replicas: BTreeMap::new(),
             key: None,
+            revoked_at: None,
+            exposed: Vec::new(),
             allocated: ResourceUsage::default(),
             needs_resync: false,
             recovery: None,
@@ -315,6 +326,10 @@ impl Host {
         self.status.connectivity == Connectivity::Connected
     }
 
+    pub fn is_revoked(&self) -> bool {
+        self.status.revoked_at.is_some()
+    }
+
     pub fn is_shutting_down(&self) -> bool {
         self.status.inventory.as_ref().is_some_and(|inventory| inventory.is_shutting_down)
     }
@@ -326,7 +341,10 @@ impl Host {
 
     /// Whether the host is up, and expected to stay up.
     pub(crate) fn is_in_service(&self) -> bool {
-        self.is_connected() && self.spec.cordon.is_none() && !self.is_shutting_down()
+        self.is_connected()
+            && !self.is_revoked()
+            && self.spec.cordon.is_none()
+            && !self.is_shutting_down()
     }
 
     /// Whether the host accepts further VMs, if it has room for them.

@@ -20,6 +20,7 @@ mod power;
 mod projects;
 mod request_order;
 pub(crate) mod restores;
+mod revocation;
 mod schedules;
 mod site_credentials;
 mod site_members;
@@ -552,7 +553,7 @@ fn rejoin_keeps_the_host_id_and_revokes_old_certificates() {
     assert_eq!((known.meta.name.as_str(), known.status.generation), ("h1", generation.next()));
     assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(1)), "the host keeps its VMs");
     assert_eq!(lab.state.hosts().count(), 2);
-    let returned: Vec<_> = lab.state.rejoined().collect();
+    let returned: Vec<_> = lab.state.oldest_enrolments().collect();
     assert_eq!(returned, [(host(1), lab.clock())]);
     assert_eq!(lab.state.revoked().count(), 0, "the host's identity is not revoked");
     insta::assert_snapshot!(event_lines(&lab.state));

@@ -4,6 +4,7 @@ mod cloud;
 mod domain;
 mod drain;
 mod power;
+mod revoke;
 
 use novacron_api::host::{
     ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms, RenameHost,
@@ -31,6 +32,7 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![rename, replace, power::fence])
         .with(routes![power::set_bmc, power::remove_bmc].map(power::for_writers))
         .with(routes![power::get_power, power::set_power].map(power::for_writers))
+        .with(routes![revoke::revoke].map(|it| it.needs(Verb::Delete, AccessKind::Hosts)))
         .with(routes![domain::list])
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }

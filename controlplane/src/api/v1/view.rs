@@ -136,6 +136,7 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
         meta: meta(&host.meta),
         connectivity: host.status.connectivity,
         connectivity_since: host.status.connectivity_since.into(),
+        revoked_at: host.status.revoked_at.map(Into::into),
         spec: HostSpec {
             cordon: host.spec.cordon.clone(),
             taints: host.spec.taints.clone(),

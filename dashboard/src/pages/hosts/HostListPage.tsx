@@ -120,6 +120,7 @@ export default function HostListPage() {
             "joining",
             "disconnected",
             "down",
+            "revoked",
           ]}
         />
         {!list.isPending && <span className="muted">{plural(rows.length, "host")}</span>}

@@ -16,6 +16,7 @@ import {
 } from "./dialogs";
 import { JoinDialog } from "./JoinButton";
 import { BmcDialog, FenceDialog, PowerDialog, RemoveBmcDialog } from "./power";
+import { RevokeDialog } from "./RevokeDialog";
 import { TaintsDialog } from "./taints";
 
 /** Returns a host's actions, most common first, and the open dialog, which the page must render. */
@@ -93,11 +94,17 @@ export function useHostActions() {
           : connected && "The host is connected",
       },
       {
+        label: host.revoked_at ? "Show what it had access to" : "Revoke",
+        needs: ["delete", "hosts"],
+        danger: !host.revoked_at,
+        onSelect: open(RevokeDialog),
+      },
+      {
         label: "Replace",
         needs,
         danger: true,
         onSelect: open((props) => <JoinDialog kind="host" {...props} />),
-        disabledReason: host.cloud ? "It is a cloud host" : connected && "The host is connected",
+        disabledReason: host.cloud ? "It is a cloud host" : connected && !host.revoked_at && "The host is connected",
       },
       {
         label: "Remove",

@@ -32,6 +32,8 @@ interface ConfirmProps extends FrameProps {
   onConfirm: () => unknown;
   /** Text that the user must type first. Set it whenever the action deletes data. */
   typed?: string;
+  /** Leaves the dialog open after the action, so that the caller can show its result. */
+  keepOpen?: boolean;
   danger?: boolean;
 }
 

@@ -175,7 +175,6 @@ impl Transaction<'_> {
     /// Records the new public key of a rejoining host and revokes its earlier certificates. The
     /// host keeps its VMs.
     fn rejoin_host(&mut self, join: &Redemption, id: HostId) -> ApplyResult {
-        let clock = self.clock;
         let host = self.require_host(id)?;
         let message = format!("{host} rejoined; its earlier certificates are revoked");
         self.update_host(id, |status| {
@@ -183,8 +182,7 @@ impl Transaction<'_> {
         });
         self.suspect_reinstall(id);
         self.fence_absent_peers(id);
-        // The entry stays until the host is removed, because expired certificates can re-enrol.
-        self.rejoined.insert(id, clock);
+        self.renew_enrolment(id);
         self.pki.absent.remove(&id);
         self.emit(EventKind::HostRejoined, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))

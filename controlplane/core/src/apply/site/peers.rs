@@ -121,7 +121,7 @@ impl Transaction<'_> {
             is_voter: voters.contains(&other.meta.id),
             is_down: other.status.connectivity == Connectivity::Down,
             fence: other.status.fence,
-            rejoined_at: self.rejoined.get(&other.meta.id).copied(),
+            enrolment: self.oldest_enrolment(other.meta.id),
             bmc: bmc_of(other),
         };
         let is_voter = voters.contains(&id);
@@ -129,8 +129,10 @@ impl Transaction<'_> {
         let others = members.chain(self.hosts_with(&HostKey::Voter(id))).map(|it| it.meta.id);
         let others =
             BTreeSet::from_iter(others.filter(|other| *other != id && !ids.contains(other)));
-        let rejoined =
-            others.iter().filter_map(|other| Some((*other, *self.rejoined.get(other)?))).collect();
+        let enrolments = others
+            .iter()
+            .filter_map(|other| Some((*other, self.oldest_enrolment(*other)?)))
+            .collect();
         let SiteSpec { failover, time_zone, link_caps, ups, .. } = self.site_settings(name);
         Some(DesiredSite {
             name: name.to_owned(),
@@ -144,7 +146,7 @@ impl Transaction<'_> {
             has_bmc: host.spec.bmc.is_some(),
             peers: ids.iter().filter_map(|id| self.host(*id)).map(peer).collect(),
             others,
-            rejoined,
+            enrolments,
             removed: self.removed_peers(host),
         })
     }
@@ -165,5 +167,6 @@ fn facts_for_peers(host: &Host) -> impl PartialEq {
     let is_down = status.connectivity == Connectivity::Down;
     let place = (site, host.is_in_site(site), host.address());
     let bmc = (host.spec.bmc.as_ref().map(|bmc| &bmc.settings), host.spec.site.is_some());
-    (&host.meta.name, place, is_down, status.fence, status.key, status.needs_resync, bmc)
+    let key = (status.key, status.revoked_at);
+    (&host.meta.name, place, is_down, status.fence, key, status.needs_resync, bmc)
 }

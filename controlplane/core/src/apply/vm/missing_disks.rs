@@ -24,7 +24,10 @@ impl Transaction<'_> {
         let host = self.require_host(id)?;
         host.require_capability(Capability::Backup)?;
         let vms = || self.vms_on(id).filter(|vm| vm.status.host == Some(id));
-        if host.is_connected() && vms().all(|vm| vm.missing_disks().is_empty()) {
+        if host.is_connected()
+            && !host.is_revoked()
+            && vms().all(|vm| vm.missing_disks().is_empty())
+        {
             return Err(conflict!(
                 "cannot replace {host}: it is connected and lacks no disk; drain it, or power it off first"
             ));

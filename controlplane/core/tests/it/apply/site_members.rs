@@ -39,7 +39,7 @@ fn a_voter_learns_that_any_host_of_its_site_has_rejoined_or_was_removed() {
     let token = lab.token_for(50, host(n));
     let again = Redemption { key: Digest([99; 32]), ..redemption(token, n) };
     lab.apply(ClusterCommand::Redeem(again)).unwrap();
-    assert_eq!(view(&lab).rejoined.get(&host(n)), Some(&lab.clock()));
+    assert_eq!(view(&lab).enrolments.get(&host(n)), Some(&lab.clock()));
 
     lab.apply(Command::delete::<HostSpec>(host(n), None)).unwrap();
     lab.add_host(8, 8, 8);

@@ -147,5 +147,5 @@ fn replaced_voter_keeps_its_place_and_its_peers_hear_of_its_new_key() {
     assert_eq!(site.voters(), [1, 2, 3]);
     let view = site.view(1);
     let peer = view.peers.iter().find(|it| it.id == host(2)).unwrap();
-    assert_eq!((peer.is_voter, peer.rejoined_at), (true, Some(site.lab.clock())));
+    assert_eq!((peer.is_voter, peer.enrolment), (true, Some(site.lab.clock())));
 }

@@ -209,6 +209,7 @@ samples!(commands: Command {
         VmCommand::Recover { vm: vm(1), from: DiskSource::Backup, operation: Some(operation(2)), expected: None }.into(),
     "trash": Command::Trash(_) => TrashCommand::RestoreInPlace { entry: novacron_protocol::ObjectId::from_uuid(id(1)), start: StartPolicy::Start, operation: operation(2) }.into(),
     "rename-host": Command::Host(HostCommand::Rename { .. }) => HostCommand::Rename { host: host(1), name: name("h9") }.into(),
+    "revoke-host": Command::Host(HostCommand::Revoke { .. }) => HostCommand::Revoke { host: host(1) }.into(),
     "replace-host": Command::Host(HostCommand::Replace { .. }) => HostCommand::Replace { host: host(1) }.into(),
     "repin": Command::Vm(VmCommand::Repin { .. }) => Command::Vm(VmCommand::Repin { vm: vm(1), expected: None }),
     "record-guest-access": Command::Vm(VmCommand::RecordGuestAccess { .. }) => Command::Vm(VmCommand::RecordGuestAccess {

@@ -160,6 +160,7 @@ samples!(event_kinds: EventKind {
     "host.reenrolled": EventKind::HostReenrolled => EventKind::HostReenrolled,
     "host.rejoined": EventKind::HostRejoined => EventKind::HostRejoined,
     "host.replaced": EventKind::HostReplaced => EventKind::HostReplaced,
+    "host.revoked": EventKind::HostRevoked => EventKind::HostRevoked,
     "trash.added": EventKind::TrashAdded => EventKind::TrashAdded,
     "trash.restored": EventKind::TrashRestored => EventKind::TrashRestored,
     "trash.purged": EventKind::TrashPurged => EventKind::TrashPurged,

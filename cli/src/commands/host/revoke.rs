@@ -1,0 +1,34 @@
+//! `novacron host revoke`: shows what a revoked host had access to.
+
+use std::fmt::Write as _;
+
+use novacron_api::host::HostRevocation;
+use novacron_client::JsonResponse;
+
+use crate::error::CliResult;
+use crate::invocation::Invocation;
+use crate::output::table::{Cell, Table};
+
+pub(super) fn report(invocation: &Invocation, revoked: &JsonResponse<HostRevocation>) -> CliResult {
+    let HostRevocation { host, exposed, omitted } = &revoked.view;
+    let mut table = Table::new(&["KIND", "PROJECT", "NAME", "IF THE HOST WAS STOLEN"]);
+    for object in exposed {
+        table.row(vec![
+            Cell::new(&object.kind),
+            Cell::or_dash(object.project.as_ref()),
+            Cell::new(&object.name),
+            Cell::new(&object.advice),
+        ]);
+    }
+    let name = &host.meta.name;
+    let mut text = format!("{name} is revoked\n\n");
+    text += &invocation.output.table_or(&table, "it had access to nothing that you may read");
+    if *omitted > 0 {
+        let _ = writeln!(text, "and {omitted} object(s) that you may not read");
+    }
+    let _ = writeln!(
+        text,
+        "\nLet a machine take its place with `novacron host replace {name}`, or remove it with `novacron host delete {name} --lost`."
+    );
+    invocation.output.print(&revoked.value, text)
+}

@@ -1,0 +1,58 @@
+// Locks a host out, and lists what it had access to.
+
+import { useState } from "react";
+import { api, type Schema, unwrap } from "~/api";
+import { plural } from "~/lib/format";
+import { Button, ConfirmDialog, Dialog, EmptyState, Table } from "~/ui";
+import type { HostDialogProps } from "./dialogs";
+
+/** Revokes a host. For one that is revoked already, the request only returns the list. */
+export function RevokeDialog({ host, onClose }: HostDialogProps) {
+  const [revoked, setRevoked] = useState<Schema<"HostRevocation">>();
+  const revoke = async () =>
+    setRevoked(
+      await unwrap(api.POST("/api/v1/hosts/{host}/revoke", { params: { path: { host: host.id } } })),
+    );
+  if (!revoked) {
+    return (
+      <ConfirmDialog
+        title={`Revoke ${host.name}`}
+        confirmLabel="Revoke"
+        typed={host.revoked_at ? undefined : host.name}
+        keepOpen
+        onConfirm={revoke}
+        onClose={onClose}
+      >
+        <p>
+          The host is locked out at once, and needs a new join token to return. Its high-availability
+          VMs fail over. You then see what it had access to.
+        </p>
+      </ConfirmDialog>
+    );
+  }
+  return (
+    <Dialog
+      title={`${host.name} is revoked`}
+      wide
+      onClose={onClose}
+      footer={<Button onClick={onClose}>Done</Button>}
+    >
+      <Table
+        label="What the host had access to"
+        rows={revoked.exposed}
+        rowKey={(it) => `${it.kind}/${it.project}/${it.name}`}
+        empty={<EmptyState title="It had access to nothing that you may read" />}
+        columns={[
+          { header: "Kind", width: 120, cell: (it) => it.kind },
+          {
+            header: "Name",
+            width: 180,
+            cell: (it) => (it.project ? `${it.project}/${it.name}` : it.name),
+          },
+          { header: "If the host was stolen", cell: (it) => <span title={it.advice}>{it.advice}</span> },
+        ]}
+      />
+      {revoked.omitted > 0 && <p>You may not read {plural(revoked.omitted, "further object")}.</p>}
+    </Dialog>
+  );
+}
