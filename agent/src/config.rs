@@ -35,7 +35,7 @@ pub struct Config {
     /// Whether guests use KVM or software emulation.
     #[serde(default)]
     pub acceleration: Acceleration,
-    /// Host labels that a VM's selector can match during placement.
+    /// Labels that the host proposes for itself. Only an admin can assign them.
     #[serde(default)]
     pub labels: Labels,
     /// Interval between metrics samples, in milliseconds.

@@ -16,5 +16,4 @@ novacron_hosts:
     m3:
     h1:
       ansible_host: 192.0.2.21
-      novacron_agent_config: |
-        labels = { site = "north" }
+      novacron_token_options: --label rack=r1

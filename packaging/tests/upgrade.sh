@@ -97,11 +97,11 @@ for node in "${MEMBERS[@]}"; do
     fi
     container_run "$node" systemctl start novacron-controlplane
 done
+nc site create edge >/dev/null
 for node in "${HOSTS[@]}"; do
     container_wait "$node"
     container_run "$node" sh -c 'dpkg -i /debs/novacron-agent_* /debs/novacron-updater_*' >/dev/null
-    sed -i "s/^#labels = .*/labels = { site = \"edge\", node = \"$node\" }/" "$RUN/$node/etc/novacron/agent.toml"
-    container_run "$node" novacron-agent join "$(nc token create --role host)"
+    container_run "$node" novacron-agent join "$(nc token create --role host --site edge --label "node=$node")"
     container_run "$node" systemctl start novacron-agent
     ip netns exec "$RUN_NAME-$node" nft 'add table ip uplink
         add chain ip uplink input { type filter hook input priority 0; }

@@ -134,6 +134,8 @@ pub const TOKENS_MAX: usize = 5_000;
 pub const PEERS_MAX: usize = 64;
 /// Maximum number of projects that one peer cluster is granted.
 pub const PEER_PROJECTS_MAX: usize = 256;
+/// Maximum number of projects for which a host can be reserved.
+pub const HOST_PROJECTS_MAX: usize = 64;
 /// Maximum number of API users.
 pub const USERS_MAX: usize = 1_000;
 /// Maximum number of groups in a user's spec.

@@ -77,9 +77,8 @@ class Fleet:
     def join(self, host, config="", site=None):
         """Installs the agent as the documentation says. The host gets the label `name`."""
         self.install(host, "novacron-agent")
-        config = f'labels = {{ name = "{host.name}" }}\n{config}'
         host.run("mkdir -p /etc/novacron/agent.d; cat >/etc/novacron/agent.d/test.toml", stdin=config.encode())
-        token = self.cli("token create --role host" + (f" --site {site}" if site else ""))
+        token = self.cli(f"token create --role host --label name={host.name}" + (f" --site {site}" if site else ""))
         host.run(f"novacron-agent join {token}; systemctl start novacron-agent")
         assert wait_for("the inventory", lambda: self.json(f"host show {host.name}")["hypervisor"]).endswith("(kvm)")
 

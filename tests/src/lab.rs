@@ -262,7 +262,7 @@ impl Lab {
     /// # Errors
     /// If the agent fails to join or start.
     pub fn start_agent(&mut self, at: usize) -> Result<()> {
-        let token = agent::host_token(&self.cli())?;
+        let token = self.hosts[at].token(&self.cli())?;
         self.hosts[at].join(&token)?;
         self.hosts[at].agent.start()
     }
@@ -296,17 +296,15 @@ impl Lab {
     /// Restarts all agents as one site whose link has the bandwidth `caps`.
     ///
     /// # Errors
-    /// If an agent cannot be reconfigured or does not report its site.
+    /// If a host cannot be moved or reconfigured.
     pub fn form_site(&mut self, caps: &str) -> Result<()> {
+        let cli = self.cli();
+        cli.run_line("site create shop")?;
         for host in &mut self.hosts {
-            let config = self.dir.join(host.name()).join("agent.toml");
-            let text = fs::read_to_string(&config)?.replace("rack =", "site = 'shop', rack =");
-            fs::write(&config, text)?;
+            cli.run_line(&format!("host move {} --site shop", host.name()))?;
             host.configure(&format!("link_caps = '{caps}'"))?;
         }
-        wait::for_true("site labels", Duration::from_secs(120), || {
-            Ok(self.fleet().hosts()?.iter().all(|host| host.meta.labels.value("site").is_some()))
-        })
+        self.fleet().wait_complete(self.plan.members, self.plan.hosts, START_LIMIT)
     }
 
     /// Creates a VM from a TOML spec.

@@ -22,7 +22,7 @@ pub struct CloudConfig {
     pub data_dir: PathBuf,
     /// Name of the host in the cluster.
     pub name: Name,
-    /// Host labels that a VM's selector can match during placement.
+    /// Labels that the host proposes for itself. Only an admin can assign them.
     #[serde(default)]
     pub labels: Labels,
     pub cloud: CloudSettings,

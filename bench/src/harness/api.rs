@@ -116,14 +116,7 @@ impl Api {
     }
 
     pub(crate) fn token(&self, role: JoinRole, uses: u32) -> Result<String> {
-        let request = CreateToken {
-            role,
-            ttl_ms: Millis(3_600_000),
-            uses,
-            host: None,
-            replaces: None,
-            site: None,
-        };
+        let request = CreateToken { uses, ..CreateToken::new(role, Millis(3_600_000)) };
         Ok(self.members[0].post::<TokenCreated>("/tokens", &request)?.view.text)
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_emulator::{Emulator, LinkEnd, Setup};
 use novacron_link::{LinkConfig, Loss, Rate};
-use novacron_tests::lab::agent::{self, BOOT_DISK, Host};
+use novacron_tests::lab::agent::{BOOT_DISK, Host};
 use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::fleet::Fleet;
@@ -220,7 +220,7 @@ impl Testbed {
             let hypervisor = (Driver::Qemu, acceleration);
             let mut host = Host::prepare(number, &dir, net, hypervisor, binaries)?;
             host.start_libvirtd()?;
-            host.join(&agent::host_token(&fleet.cli)?)?;
+            host.join(&host.token(&fleet.cli)?)?;
             host.agent.start()?;
             hosts.push(host);
         }

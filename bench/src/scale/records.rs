@@ -8,7 +8,9 @@ use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{
     ClusterCommand, HostCommand, NewToken, NewVm, Redemption, StartPolicy, VmCommand,
 };
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
+use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory, HostPlatform};
 use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
@@ -38,15 +40,7 @@ pub(super) async fn register(dialer: &Dialer, leader: SocketAddr, hosts: u32) ->
     }
     let token = NewToken::unnamed(
         TokenId::from_uuid(Uuid::from_u128(1)),
-        TokenSpec {
-            role: JoinRole::Host,
-            secret: SECRET,
-            expires_at: Timestamp(u64::MAX),
-            uses: hosts,
-            replaces: None,
-            host: None,
-            site: None,
-        },
+        TokenSpec::new(JoinRole::Host, SECRET, Timestamp(u64::MAX), hosts),
     );
     apply(&clients[0], Command::create(token.clone())).await?;
     let mut joins = JoinSet::new();
@@ -131,6 +125,8 @@ async fn fill_host(client: &Quic, image: ImageId, number: u32) -> Result<Vec<VmI
     let capacity =
         HostCapacity { cpus: VcpuCount(256), memory: ByteCount::tib(1), disk: ByteCount::tib(16) };
     let inventory = inventory(number, capacity)?;
+    let spec = HostSpec { labels: Some(inventory.labels.clone()), ..HostSpec::default() };
+    apply(client, Command::update(Manifest::new(host, inventory.name.clone(), spec), None)).await?;
     apply(client, Command::Host(HostCommand::SetInventory { host, inventory })).await?;
     let hosts = vec![(host, Connectivity::Connected)];
     apply(client, Command::Host(HostCommand::SetConnectivity { hosts })).await?;

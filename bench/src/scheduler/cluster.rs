@@ -90,19 +90,14 @@ impl Cluster {
         applied.map(drop).context("a command was refused")
     }
 
-    /// Adds a connected host.
+    /// Adds a connected host, and assigns it the labels in its `inventory`.
     pub(super) fn add_host(&mut self, inventory: HostInventory) -> Result<HostId> {
         let (id, role) = (self.next_id(), JoinRole::Host);
         let (token, host) = (TokenId::from_uuid(id), HostId::from_uuid(id));
         let expires_at = Timestamp(self.now.0 + 60_000);
         let spec = TokenSpec {
-            role,
-            secret: SECRET,
-            expires_at,
-            uses: 1,
-            replaces: None,
-            host: None,
-            site: None,
+            host_labels: inventory.labels.clone(),
+            ..TokenSpec::new(role, SECRET, expires_at, 1)
         };
         self.apply(Command::create(Manifest::unnamed(token, spec)))?;
         let (key, name) = (Digest(blake3::hash(id.as_bytes()).into()), inventory.name.clone());

@@ -1,5 +1,6 @@
 //! `novacron host`: manages hypervisor hosts.
 
+mod assign;
 mod drain;
 pub(super) mod power;
 mod replace;
@@ -48,6 +49,14 @@ pub(crate) enum HostCommand {
         /// Name or ID of the host
         host: String,
     },
+    /// Set or remove the labels of a host, which select its VMs, pools and networks
+    #[command(after_help = "Examples:
+  novacron host label h1 rack=r12 disk=nvme
+  novacron host label h1 --remove disk
+  novacron host label h1 --reported    # assign the labels in its agent.toml")]
+    Label(assign::LabelArgs),
+    /// Choose the projects whose VMs a host may run or replicate
+    Projects(assign::ProjectsArgs),
     /// Reserve a host for VMs that tolerate a taint; existing VMs keep running
     Taint(rules::TaintArgs),
     /// Remove a taint from a host
@@ -219,6 +228,8 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
         HostCommand::Fence { host, force } => {
             report(power::fence(invocation, &host, force)?, "off; its HA VMs start elsewhere")
         }
+        HostCommand::Label(args) => assign::label(invocation, &args),
+        HostCommand::Projects(args) => assign::projects(invocation, &args),
         HostCommand::Taint(args) => rules::taint(invocation, args),
         HostCommand::Untaint { host, key } => rules::replace_taint(invocation, &host, &key, None),
         HostCommand::Drain { host, dry_run: true, options, .. } => {
@@ -375,6 +386,12 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
         .push("free", Cell::new(amounts(&host.free)))
         .push("pools", Cell::or_dash(Some(pools.join(", "))))
         .push("joined", Cell::new(host.meta.created_at));
+    if host.reported_labels.first_missing_in(&host.meta.labels).is_some() {
+        fields.push("reported labels", Cell::new(&host.reported_labels));
+    }
+    if let Some(projects) = host.spec.projects.as_deref().and_then(rules::joined) {
+        fields.push("projects", Cell::new(projects));
+    }
     if let Some(taints) = rules::joined(&host.spec.taints) {
         fields.push("taints", Cell::new(taints));
     }

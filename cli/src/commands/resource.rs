@@ -9,7 +9,7 @@ use novacron_api::ProblemCode;
 use novacron_api::host::{HostSpec, HostView};
 use novacron_api::resource::{KindInfo, ResourceManifest, ResourceVerb};
 use novacron_client::{ApiRequest, Client, ClientError, JsonResponse, RawResponse, encode};
-use novacron_protocol::{Labels, LogIndex, Name};
+use novacron_protocol::{Labels, LogIndex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -222,12 +222,14 @@ pub(super) fn parse_label(text: &str) -> Result<String, String> {
 pub(super) fn edit_host_spec(
     client: &Client,
     host: &str,
-    change: impl Fn(&Name, &mut HostSpec) -> CliResult,
+    change: impl Fn(&HostView, &mut HostSpec) -> CliResult,
 ) -> CliResult<JsonResponse<HostView>> {
     let mut tries = 0;
     loop {
-        let HostView { meta, mut spec, .. } = resolve::find::<HostView>(client, host)?.view;
-        change(&meta.name, &mut spec)?;
+        let host = resolve::find::<HostView>(client, host)?.view;
+        let mut spec = host.spec.clone();
+        change(&host, &mut spec)?;
+        let meta = host.meta;
         let target = format!("/hosts/{}", meta.id);
         let manifest = ResourceManifest::new(meta.name, spec);
         tries += 1;

@@ -111,6 +111,8 @@ conditions! {
             "check that it reaches the other hosts of its site; if they are off, confirm that with `novacron host confirm-down`";
         "host-awaited": Outage, GENERAL, each!(host_awaited),
             "reconnect it; if it is powered off, run `novacron host confirm-down NAME` to go on without its VMs' newer disks";
+        "host-labels-unassigned": Warning, GENERAL, each!(host_labels_unassigned),
+            "assign them with `novacron host label NAME --reported` and a site with `novacron host move`, or remove them from its agent.toml";
         "host-in-maintenance": Notice, None, each!(host_in_maintenance),
             "run `novacron host uncordon NAME` after the maintenance";
         "host-joining": Notice, GENERAL, each!(host_joining),

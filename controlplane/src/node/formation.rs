@@ -240,15 +240,7 @@ async fn issue_token(own: MemberId, via: &Admission, name: &Name) -> Result<Join
     let (id, secret) = (TokenId::from_uuid(Uuid::now_v7()), Secret(rand::random()));
     let (role, now) = (JoinRole::Member, via.clock.timestamp());
     let expires_at = now + TOKEN_TTL;
-    let spec = TokenSpec {
-        role,
-        secret: secret.digest(),
-        expires_at,
-        uses: 1,
-        replaces,
-        host: None,
-        site: None,
-    };
+    let spec = TokenSpec { replaces, ..TokenSpec::new(role, secret.digest(), expires_at, 1) };
     let request = RequestId::from_uuid(Uuid::now_v7());
     let envelope = Envelope {
         actor: Actor::Member(own),

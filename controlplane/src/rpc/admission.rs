@@ -168,10 +168,8 @@ impl Admission {
         key: Digest,
         index: LogIndex,
     ) -> Result<Timestamp, JoinRejection> {
-        let mut states = self.cluster.watch();
-        let state = states.wait_for(|state| state.applied() >= index).await;
-        let state =
-            state.map_err(|_| JoinRejection::Unavailable("the member is stopping".to_owned()))?;
+        let state = self.cluster.state_after(index).await;
+        let state = state.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
         // The enrolment of a later join must not go to this key.
         if state.host(host).is_none_or(|it| it.status.key != Some(key)) {
             return Err(JoinRejection::Rejected(

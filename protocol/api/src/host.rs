@@ -7,7 +7,7 @@ use novacron_protocol::scheduling::dedicated::DedicatedPoolView;
 use novacron_protocol::scheduling::rules::Taint;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::vm::unmanaged::UnmanagedDisk;
-use novacron_protocol::{ByteCount, HostId, Name, OperationId, UtcTime, VcpuCount, VmId};
+use novacron_protocol::{ByteCount, HostId, Labels, Name, OperationId, UtcTime, VcpuCount, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::resource::ResourceMeta;
@@ -22,9 +22,15 @@ pub struct HostSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 16)]
     pub taints: Vec<Taint>,
-    /// The host's site. It replaces the label `site` in the agent's configuration.
+    /// The host's site, which becomes its label `site`. Unchanged if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<Name>,
+    /// The host's labels other than `site`. Unchanged if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<Labels>,
+    /// The projects whose VMs the host may run or replicate; empty for all. Unchanged if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projects: Option<Vec<Name>>,
 }
 
 /// Request body of `POST /hosts/{host}/rename`.
@@ -124,12 +130,15 @@ pub struct PoolView {
     pub free: ByteCount,
 }
 
-/// A hypervisor host. Its labels come from the agent's configuration.
+/// A hypervisor host. Its labels are those of its spec, and its site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostView {
     #[serde(flatten)]
     pub meta: ResourceMeta<HostId>,
     pub spec: HostSpec,
+    /// The labels in the agent's configuration. They have no effect until an admin assigns them.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub reported_labels: Labels,
     pub connectivity: Connectivity,
     pub connectivity_since: UtcTime,
     /// When the host was revoked. Absent unless it is locked out now.

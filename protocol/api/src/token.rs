@@ -1,7 +1,7 @@
 //! Join tokens.
 
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{HostId, MemberId, Millis, Name, TokenId, UtcTime};
+use novacron_protocol::{HostId, Labels, MemberId, Millis, Name, TokenId, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use crate::resource::ResourceMeta;
@@ -28,6 +28,29 @@ pub struct CreateToken {
     /// The site of the hosts that join with the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<Name>,
+    /// The labels of the hosts that join with the token, other than `site`.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub host_labels: Labels,
+    /// The only projects whose VMs those hosts may run or replicate; empty for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<Name>,
+}
+
+impl CreateToken {
+    /// A request for a token for one new node, which assigns it nothing.
+    pub fn new(role: JoinRole, ttl_ms: Millis) -> Self {
+        let (host_labels, projects) = (Labels::default(), Vec::new());
+        Self {
+            role,
+            ttl_ms,
+            uses: 1,
+            host: None,
+            replaces: None,
+            site: None,
+            host_labels,
+            projects,
+        }
+    }
 }
 
 /// Minimum lifetime of a join token.
@@ -70,6 +93,12 @@ pub struct TokenView {
     /// The site of the hosts that join with the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<Name>,
+    /// The labels of the hosts that join with the token, other than `site`.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub host_labels: Labels,
+    /// The only projects whose VMs those hosts may run or replicate; empty for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<Name>,
     /// Whether the token can still be used.
     pub valid: bool,
 }

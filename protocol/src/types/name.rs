@@ -163,14 +163,18 @@ impl Labels {
         Self::parse(pairs.into_iter().map(split).collect::<Result<_, _>>()?)
     }
 
-    /// Returns these labels with `key` set to `value`. The last of the others give way if the limits
-    /// leave no room.
+    /// Returns these labels with `key` set to a valid `value`, or without it. The last of the others give
+    /// way if the limits leave no room.
     #[must_use]
-    pub fn with(&self, key: &'static str, value: &Name) -> Self {
+    pub fn with(&self, key: &'static str, value: Option<&str>) -> Self {
+        if self.value(key) == value {
+            return self.clone();
+        }
         let mut others = BTreeMap::from(self.clone());
         others.remove(key);
         loop {
-            let pairs = others.clone().into_iter().chain([(key.to_owned(), value.to_string())]);
+            let pairs =
+                others.clone().into_iter().chain(value.map(|it| (key.to_owned(), it.to_owned())));
             match Self::parse(pairs.collect()) {
                 Err(_) if others.pop_last().is_some() => {}
                 result => return result.unwrap_or_default(),

@@ -7,6 +7,7 @@ use novacron_controlplane_core::command::{
     ClusterCommand, ImageCommand, NewImage, PeerCommand, Redemption,
 };
 use novacron_controlplane_core::resources::federation::peer::PeerClusterSpec;
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::member::MemberSpec;
 use novacron_controlplane_core::resources::pool::StoragePoolSpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
@@ -14,6 +15,7 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Rejection, State};
 use novacron_protocol::federation::peer::PeerContact;
 use novacron_protocol::identity::pki::TrustBundle;
+use novacron_protocol::scheduling::rules::Taint;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::storage::pool::{
     LockSupport, PoolBackend, PoolHealth, PoolReport, PoolSettings,
@@ -49,8 +51,7 @@ pub fn first_state(case: &TestCase) -> State {
     apply(Command::Image(ImageCommand::Import(image(case.scenario))));
     for role in [JoinRole::Member, JoinRole::Host] {
         let (secret, expires_at, uses) = (SECRET, Timestamp(u64::MAX), 100);
-        let spec =
-            TokenSpec { role, secret, expires_at, uses, replaces: None, host: None, site: None };
+        let spec = TokenSpec::new(role, secret, expires_at, uses);
         let token = Manifest::unnamed(token(role), spec);
         apply(Command::create(token));
     }
@@ -63,6 +64,7 @@ pub fn first_state(case: &TestCase) -> State {
     for node in 0..hosts {
         let number = u8::try_from(100 + node).expect("there are a few hosts");
         apply(redeem(JoinRole::Host, number, host_name(node), host_id(cluster, node), None));
+        apply(Command::update(host(cluster, node, Vec::new()), None));
     }
     if has_shared_pool {
         apply(Command::create(pool()));
@@ -74,15 +76,7 @@ pub fn first_state(case: &TestCase) -> State {
 pub fn rejoin(node: usize, nonce: Uuid) -> [Command; 2] {
     let (token, role, host) = (TokenId::from_uuid(nonce), JoinRole::Host, host_id(0, node));
     let (secret, expires_at, key) = (SECRET, Timestamp(u64::MAX), Digest::of(nonce.as_bytes()));
-    let spec = TokenSpec {
-        role,
-        secret,
-        expires_at,
-        uses: 1,
-        replaces: None,
-        host: Some(host),
-        site: None,
-    };
+    let spec = TokenSpec { host: Some(host), ..TokenSpec::new(role, secret, expires_at, 1) };
     let join = Redemption { token, secret, role, key, name: host_name(node), host, member: None };
     [Command::create(Manifest::unnamed(token, spec)), ClusterCommand::Redeem(join).into()]
 }
@@ -118,9 +112,15 @@ pub fn host_name(node: usize) -> Name {
     format!("h{}", node + 1).parse().expect("the name is valid")
 }
 
-/// Returns the labels of a host. Each rack has two hosts.
-pub fn host_labels(node: usize) -> Labels {
-    Labels::from_pairs(["site=a", &format!("rack=r{}", node / 2)]).expect("the labels are valid")
+/// Returns the settings of a host. Each rack has two hosts.
+pub fn host(cluster: usize, node: usize, taints: Vec<Taint>) -> Manifest<HostSpec> {
+    let labels = Labels::from_pairs(["site=a", &format!("rack=r{}", node / 2)]);
+    let spec = HostSpec {
+        taints,
+        labels: Some(labels.expect("the labels are valid")),
+        ..HostSpec::default()
+    };
+    Manifest::new(host_id(cluster, node), host_name(node), spec)
 }
 
 /// The shared pool of test cases that have one.

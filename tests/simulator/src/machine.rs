@@ -109,7 +109,6 @@ impl Machine {
         let mut inventory = HostInventory::new(bootstrap::host_name(node), capacity);
         // CPUs are overcommitted, so that a host can be overloaded.
         inventory.cpu.threads = capacity.cpus.0 / 2;
-        inventory.labels = bootstrap::host_labels(node);
         inventory.pool_reports.extend(has_shared_pool.then(bootstrap::pool_report));
         inventory.address = Some(([10, 0, 1, node as u8], 1).into());
         Self {

@@ -1,5 +1,6 @@
 //! A hypervisor host of the lab: its network and mount namespaces, its libvirtd and its agent.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -123,7 +124,33 @@ impl Host {
         process::output(process::without_our_variables(&mut self.space.command(&cli, &all)?))
     }
 
-    /// Sets the host's `site` label. Call it once, before the agent starts.
+    /// Creates a join token that assigns the labels in this host's configuration, and their site if it
+    /// is missing.
+    ///
+    /// # Errors
+    /// If the configuration cannot be read, or a CLI command fails.
+    pub fn token(&self, cli: &Cli) -> Result<String> {
+        // Release 0.2.0, the baseline of the benchmarks, takes the labels from the agent.
+        if !cli.run_line("token create --help")?.contains("--label") {
+            return host_token(cli);
+        }
+        let config: toml::Table = fs::read_to_string(&self.config)?.parse()?;
+        let labels: BTreeMap<String, String> = config["labels"].clone().try_into()?;
+        let mut line = "token create --role host".to_owned();
+        for (key, value) in labels {
+            if key != "site" {
+                line += &format!(" --label {key}={value}");
+                continue;
+            }
+            if cli.run_line(&format!("site show {value}")).is_err() {
+                cli.run_line(&format!("site create {value}"))?;
+            }
+            line += &format!(" --site {value}");
+        }
+        Ok(cli.run_line(&line)?.trim().to_owned())
+    }
+
+    /// Sets the host's `site` label. Call it once, before the host joins.
     ///
     /// # Errors
     /// If the configuration file cannot be updated.

@@ -56,14 +56,8 @@ fn with_prepared_site(
         lab.start_members()?;
         prepare(&mut lab)?;
         let fleet = lab.fleet();
-        fleet.cli.run_line(&format!("site create {SITE}"))?;
-        let token = fleet
-            .cli
-            .run_line(&format!("token create --role host --site {SITE} --uses {hosts}"))?;
-        for host in &mut lab.hosts {
-            host.join(token.trim())?;
-            host.agent.start()?;
-        }
+        lab.hosts.iter().try_for_each(|host| host.set_site(SITE))?;
+        lab.start_agents()?;
         fleet.wait_complete(1, hosts, LIMIT)?;
         fleet.import_disk("sector", &lab.guest)?;
         let create = |vm: &str, options: &str| {

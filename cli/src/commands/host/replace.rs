@@ -31,14 +31,7 @@ pub(super) fn run(invocation: &Invocation, args: &ReplaceArgs) -> CliResult {
     if host.view.connectivity == Connectivity::Connected && host.view.revoked_at.is_none() {
         return invocation.output.print(&host.value, outlook);
     }
-    let request = CreateToken {
-        site: None,
-        role: JoinRole::Host,
-        ttl_ms: args.ttl,
-        uses: 1,
-        host: Some(id),
-        replaces: None,
-    };
+    let request = CreateToken { host: Some(id), ..CreateToken::new(JoinRole::Host, args.ttl) };
     let created = client.post::<TokenCreated>("/tokens", &request)?;
     let text = format!(
         "Install novacron-agent on the machine, and run as root:\n\n  novacron-agent join {}\n  \

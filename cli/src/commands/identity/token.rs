@@ -8,10 +8,10 @@ use novacron_api::token::{
 use novacron_client::JsonResponse;
 use novacron_protocol::types::unit::DurationError;
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{Millis, Name};
+use novacron_protocol::{Labels, Millis, Name};
 
 use crate::commands::resource;
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Table, Tone};
@@ -22,7 +22,7 @@ pub(crate) enum TokenCommand {
     /// Create a join token and print it; it cannot be shown again
     #[command(after_help = "Examples:
   novacron token create --role host
-  novacron token create --role host --ttl 7d --uses 40
+  novacron token create --role host --ttl 7d --uses 40 --site oslo --label rack=r12
   novacron token create --role host --host h7     # h7's certificate expired or was lost
   novacron-agent join --config /etc/novacron/agent.toml $(novacron token create --role host)")]
     Create {
@@ -42,6 +42,12 @@ pub(crate) enum TokenCommand {
         /// Put the hosts that join into this site
         #[arg(long)]
         site: Option<Name>,
+        /// Give the hosts that join this label; repeat for more
+        #[arg(long = "label", value_name = "KEY=VALUE")]
+        labels: Vec<String>,
+        /// Let the hosts that join run only the VMs of this project; repeat for more
+        #[arg(long = "allow-project", value_name = "PROJECT")]
+        projects: Vec<Name>,
     },
     /// List join tokens without their secrets
     List,
@@ -73,14 +79,23 @@ pub(crate) fn ttl(text: &str) -> Result<Millis, String> {
 pub(crate) fn run(invocation: &Invocation, command: TokenCommand) -> CliResult {
     let client = invocation.client()?;
     match command {
-        TokenCommand::Create { role, ttl, uses, host, site } => {
+        TokenCommand::Create { role, ttl, uses, host, site, labels, projects } => {
             let role = match role {
                 JoinRoleArg::Host => JoinRole::Host,
                 JoinRoleArg::Member => JoinRole::Member,
             };
             let host = host.map(|host| resolve::find::<HostView>(client, &host)).transpose()?;
             let host = host.map(|host| host.view.meta.id);
-            let request = CreateToken { role, ttl_ms: ttl, uses, host, replaces: None, site };
+            let host_labels = Labels::from_pairs(labels.iter().map(String::as_str))
+                .map_err(|error| CliError::new(format!("invalid --label: {error}")))?;
+            let request = CreateToken {
+                uses,
+                host,
+                site,
+                host_labels,
+                projects,
+                ..CreateToken::new(role, ttl)
+            };
             let created: JsonResponse<TokenCreated> = client.post("/tokens", &request)?;
             invocation.output.print(&created.value, format!("{}\n", created.view.text))
         }

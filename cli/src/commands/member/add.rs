@@ -41,12 +41,8 @@ pub(super) fn run(invocation: &Invocation, options: &AddMemberArgs) -> CliResult
     let old = options.replace.as_ref().map(|old| resolve::find::<MemberView>(client, old));
     let old = old.transpose()?.map(|old| old.view);
     let request = CreateToken {
-        site: None,
-        role: JoinRole::Member,
-        ttl_ms: options.ttl,
-        uses: 1,
-        host: None,
         replaces: old.as_ref().map(|old| old.meta.id),
+        ..CreateToken::new(JoinRole::Member, options.ttl)
     };
     let created: JsonResponse<TokenCreated> = client.post("/tokens", &request)?;
     let commands = [

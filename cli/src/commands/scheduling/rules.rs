@@ -196,9 +196,9 @@ pub(crate) fn replace_taint(
     key: &Name,
     new: Option<&Taint>,
 ) -> CliResult {
-    let host = edit_host_spec(invocation.client()?, host, |name, spec| {
+    let host = edit_host_spec(invocation.client()?, host, |host, spec| {
         if new.is_none() && spec.taints.iter().all(|taint| taint.key != *key) {
-            return Err(CliError::new(format!("host {name} has no taint {key}")));
+            return Err(CliError::new(format!("host {} has no taint {key}", host.meta.name)));
         }
         spec.taints.retain(|taint| taint.key != *key);
         spec.taints.extend(new.cloned());

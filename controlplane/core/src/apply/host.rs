@@ -11,7 +11,7 @@ mod revocation;
 use std::collections::BTreeSet;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
-use novacron_protocol::limits::TAINTS_MAX;
+use novacron_protocol::limits::{HOST_PROJECTS_MAX, TAINTS_MAX};
 use novacron_protocol::scheduling::rules::Taint;
 use novacron_protocol::site::SITE_LABEL;
 use novacron_protocol::wire::hello::Peer;
@@ -33,20 +33,39 @@ impl Lifecycle for HostSpec {
         Err(Rejection::unsupported("cannot create a host directly; use a join token"))
     }
 
-    /// Sets a host's cordon, taints and site. Labels in the update are ignored, because a host's
-    /// labels come from its agent.
+    /// Sets a host's cordon, taints, site, labels and projects. The labels come from the spec.
     fn update(tx: &mut Transaction<'_>, old: &Host, new: &Manifest<Self>) -> ApplyResult {
-        let is_moved = old.spec.site != new.spec.site && !tx.is_from_0_2;
+        let HostSpec { site, labels, projects, .. } = new.spec.clone();
+        let labels = labels.or(old.spec.labels.clone());
+        let is_moved = old.spec.site != site && !tx.is_from_0_2;
         if is_moved {
-            new.spec.site.iter().try_for_each(|site| tx.require_site(site))?;
+            site.iter().try_for_each(|site| tx.require_site(site))?;
             tx.check_may_leave_site(old)?;
+        }
+        let (is_relabelled, has_new_projects) =
+            (labels != old.spec.labels, projects != old.spec.projects);
+        if has_new_projects {
+            tx.check_host_projects(Some(new.id), &projects)?;
         }
         tx.check_cordon(old, new.spec.cordon.as_deref())?;
         tx.set_taints(new.id, &new.spec.taints)?;
-        if is_moved {
-            tx.assign_site(new.id, new.spec.site.clone());
-            let message = format!("{old} is now in site {}", tx.require_host(new.id)?.site_name());
-            tx.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(new.id), message);
+        if is_moved || is_relabelled || has_new_projects {
+            tx.assign(new.id, |spec| {
+                (spec.site, spec.labels, spec.projects) = (site, labels, projects);
+            });
+            let host = tx.require_host(new.id)?;
+            let projects = Vec::from_iter(host.spec.projects.iter().map(Name::as_str)).join(", ");
+            let changes = [
+                is_moved.then(|| format!("{old} is now in site {}", host.site_name())),
+                is_relabelled.then(|| format!("labels of {old} set to [{}]", host.meta.labels)),
+                has_new_projects.then(|| match projects.is_empty() {
+                    true => format!("{old} is open to all projects"),
+                    false => format!("{old} is reserved for the projects {projects}"),
+                }),
+            ];
+            for message in changes.into_iter().flatten() {
+                tx.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(new.id), message);
+            }
         }
         tx.set_cordon(new.id, new.spec.cordon.as_deref())?;
         Ok(Outcome::Stored(ResourceId::Host(new.id)))
@@ -85,18 +104,39 @@ impl Transaction<'_> {
         }
     }
 
-    /// Derives the labels of `host`, and what follows from them, from its inventory and spec. A host
-    /// that may not leave its site keeps its labels until [`Self::resume_site_moves`] changes them.
-    fn label(&self, host: &mut Host) {
-        if host.next_site().is_some() && self.check_may_leave_site(host).is_err() {
-            return;
+    /// Checks that the host `id`, or a new one, can be reserved for `projects`.
+    pub(super) fn check_host_projects(
+        &self,
+        id: Option<HostId>,
+        projects: &[Name],
+    ) -> Result<(), Rejection> {
+        if projects.len() > HOST_PROJECTS_MAX {
+            let message = format!("a host can have at most {HOST_PROJECTS_MAX} projects");
+            return Err(Rejection::invalid("projects", message));
         }
-        let reported =
-            host.status.inventory.as_ref().map(|it| it.labels.clone()).unwrap_or_default();
-        host.meta.labels = match &host.spec.site {
-            Some(site) => reported.with(SITE_LABEL, site),
-            None => reported,
+        for project in projects {
+            self.require_project(project).map_err(|rejection| rejection.on("projects"))?;
+        }
+        let Some(host) = id.and_then(|id| self.host(id)).filter(|_| !projects.is_empty()) else {
+            return Ok(());
         };
+        let mut vms = self.vms_on(host.meta.id).chain(self.replicas_on(host.meta.id));
+        match vms.find(|vm| !projects.contains(&vm.meta.project)) {
+            Some(vm) => Err(conflict!(
+                "cannot reserve {host}: it has a VM or replica of project {}; drain the host first",
+                vm.meta.project
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Derives the labels of `host`, and what follows from them, from its spec. A host that may not
+    /// leave its site stays in it until [`Self::resume_site_moves`] moves it.
+    fn label(&self, host: &mut Host) {
+        let stays = host.next_site().is_some() && self.check_may_leave_site(host).is_err();
+        let labels = host.spec.labels.as_ref().unwrap_or(&host.meta.labels);
+        let site = if stays { host.site() } else { host.wanted_site() };
+        host.meta.labels = labels.with(SITE_LABEL, site);
         host.status.location = HostLocation::of(&host.meta.labels);
         host.status.group = self.resources.host_groups.grouping_for(&host.meta.labels);
     }
@@ -118,7 +158,7 @@ impl Transaction<'_> {
         for host in Vec::from_iter(free.cloned()) {
             let id = host.meta.id;
             let message = format!("{host} is now in site {}", host.next_site().unwrap_or_default());
-            self.assign_site(id, host.spec.site);
+            self.assign(id, |_| {});
             self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
         }
     }
@@ -137,11 +177,11 @@ impl Transaction<'_> {
         }
     }
 
-    /// Puts a host into `site`, or leaves that to its agent's label.
-    pub(crate) fn assign_site(&mut self, id: HostId, site: Option<Name>) {
+    /// Changes the site, labels or projects in a host's spec, and what follows from them.
+    pub(crate) fn assign(&mut self, id: HostId, change: impl FnOnce(&mut HostSpec)) {
         let Some(before) = self.host(id).cloned() else { return };
         let mut host = before.clone();
-        host.spec.site = site;
+        change(&mut host.spec);
         self.label(&mut host);
         let has_inventory = host.status.inventory.is_some();
         self.put(host);
@@ -160,12 +200,14 @@ impl Transaction<'_> {
         if host.status.inventory.as_ref() != Some(inventory) {
             let (before, mut host) = (host.clone(), host.clone());
             let previous = host.status.inventory.replace(inventory.clone());
+            if self.is_from_0_2 {
+                host.meta.labels = inventory.labels.clone();
+            }
             self.label(&mut host);
             let is_relabelled = host.meta.labels != before.meta.labels;
             host.status.may_be_reinstalled = false;
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);
-            self.report_deferred_move(&before);
             // Any other agent has no use for credentials, and an older one cannot decode them.
             if inventory.cloud.is_none() && before.spec.credentials.is_some() {
                 self.set_credentials(id, None)?;

@@ -20,6 +20,11 @@ impl Lifecycle for TokenSpec {
             }
             tx.require_site(site)?;
         }
+        if spec.role != JoinRole::Host && !(spec.host_labels.is_empty() && spec.projects.is_empty())
+        {
+            return Err(Rejection::invalid("role", "only hosts get labels and projects"));
+        }
+        tx.check_host_projects(spec.host, &spec.projects)?;
         let purpose = match (spec.host, spec.replaces) {
             (Some(_), _) if spec.role != JoinRole::Host => {
                 return Err(Rejection::invalid("role", "only hosts can rejoin"));

@@ -58,6 +58,14 @@ pub(super) fn host_unreachable(survey: &Survey<'_>, host: &Host) -> Option<Strin
     })
 }
 
+pub(super) fn host_labels_unassigned(_: &Survey<'_>, host: &Host) -> Option<String> {
+    let reported = host.reported_labels();
+    let unassigned = reported.iter().filter(|(key, _)| host.meta.labels.value(key).is_none());
+    let pairs = Vec::from_iter(unassigned.map(|(key, value)| format!("{key}={value}")));
+    (!pairs.is_empty())
+        .then(|| format!("{host} reports labels that have no effect: {}", pairs.join(", ")))
+}
+
 pub(super) fn host_without_lease(_: &Survey<'_>, host: &Host) -> Option<String> {
     (host.is_connected() && host.status.lease.lacks_lease)
         .then(|| format!("{host} has no lease, and keeps its HA VMs off"))

@@ -34,6 +34,8 @@ pub enum FilterReason {
     Revoked,
     #[error("it is shutting down")]
     ShuttingDown,
+    #[error("it is reserved for other projects")]
+    OtherProjects,
     #[error("it is a witness host")]
     WitnessHost,
     #[error("its agent has not reported an inventory")]
@@ -199,7 +201,7 @@ pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> V
     };
     reasons.retain(|reason| match reason {
         FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
-        FilterReason::ShuttingDown => false,
+        FilterReason::ShuttingDown | FilterReason::Revoked => false,
         // A VM that is already on the host may stay, despite a taint or an unusable CPU model.
         FilterReason::Platform(_) | FilterReason::Rule(_) => false,
         // The same holds for a network that has failed. `reasons_against_growth` checks new ones.
@@ -398,6 +400,9 @@ pub(crate) fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<
     }
     if host.is_connected() && host.is_shutting_down() {
         reasons.push(FilterReason::ShuttingDown);
+    }
+    if !host.spec.admits(&vm.meta.project) {
+        reasons.push(FilterReason::OtherProjects);
     }
     reasons.extend(rules::taint_conflicts(vm, host).map(FilterReason::Rule));
     if host.status.needs_resync {

@@ -100,6 +100,7 @@ pub fn is_unneeded(state: &State, host: &Host) -> bool {
     let is_spare = |other: &Host| {
         let (offered, needed) = (other.capacity(), host.capacity());
         state.vms_on(other.meta.id).next().is_none()
+            && (other.spec.projects.is_empty() || other.spec.projects == host.spec.projects)
             && other.spec.taints.iter().all(|taint| host.spec.taints.contains(taint))
             && offered.cpus >= needed.cpus
             // Machines of one model report slightly different amounts of memory.

@@ -35,7 +35,7 @@ pub(crate) const REBOOT_CORDON: &str = "rolling reboot";
 /// The cordon of an empty host that the leader has powered off, and will power on again.
 pub const POWER_SAVING_CORDON: &str = "powered off to save energy";
 
-/// A hypervisor host. Its labels are those that its agent reports, and the site of its spec.
+/// A hypervisor host. Its labels come from its spec, never from its agent.
 pub type Host = Object<HostSpec>;
 
 /// The settings of a host that operators control.
@@ -49,9 +49,16 @@ pub struct HostSpec {
     /// The secret that the agent of a cloud host receives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<SecretRef>,
-    /// The site to which an admin has assigned the host. It replaces the agent's label `site`.
+    /// The site to which an admin has assigned the host. It becomes the label `site`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<Name>,
+    /// The labels that an admin has assigned. With `None`, a host keeps those that release 0.2.0 took
+    /// from its agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<Labels>,
+    /// The projects whose VMs the host may run or replicate. Empty for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<Name>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bmc: Option<Box<HostBmc>>,
 }
@@ -61,6 +68,13 @@ pub struct HostSpec {
 pub struct HostBmc {
     pub settings: BmcSettings,
     pub password: Sealed,
+}
+
+impl HostSpec {
+    /// Whether the host may get the VMs of `project`.
+    pub fn admits(&self, project: &Name) -> bool {
+        self.projects.is_empty() || self.projects.contains(project)
+    }
 }
 
 impl Spec for HostSpec {
@@ -328,6 +342,11 @@ impl Host {
 
     pub fn is_revoked(&self) -> bool {
         self.status.revoked_at.is_some()
+    }
+
+    /// The labels in the agent's configuration. They have no effect until an admin assigns them.
+    pub fn reported_labels(&self) -> Labels {
+        self.status.inventory.as_ref().map(|it| it.labels.clone()).unwrap_or_default()
     }
 
     pub fn is_shutting_down(&self) -> bool {

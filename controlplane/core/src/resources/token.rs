@@ -3,7 +3,7 @@
 use novacron_protocol::limits::TOKENS_MAX;
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{Digest, HostId, MemberId, Name, Timestamp, TokenId};
+use novacron_protocol::{Digest, HostId, Labels, MemberId, Name, Timestamp, TokenId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -28,6 +28,30 @@ pub struct TokenSpec {
     /// The site of the hosts that join with this token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<Name>,
+    /// The labels of those hosts. If empty, a host that rejoins keeps its own.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub host_labels: Labels,
+    /// The projects of those hosts. If empty, a host that rejoins keeps its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<Name>,
+}
+
+impl TokenSpec {
+    /// A token for `uses` new nodes, which assigns them nothing.
+    pub fn new(role: JoinRole, secret: Digest, expires_at: Timestamp, uses: u32) -> Self {
+        let (host_labels, projects) = (Labels::default(), Vec::new());
+        Self {
+            role,
+            secret,
+            expires_at,
+            uses,
+            replaces: None,
+            host: None,
+            site: None,
+            host_labels,
+            projects,
+        }
+    }
 }
 
 /// Tracks how often a join token has been used.

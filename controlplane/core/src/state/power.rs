@@ -32,8 +32,8 @@ impl Host {
         self.spec.bmc.as_deref().ok_or_else(missing)
     }
 
-    /// Whether this host may learn the password of the BMC of `other`. An agent chooses its own label
-    /// `site`, so that label alone gives no access to hosts that an admin has put in the site.
+    /// Whether this host may learn the password of the BMC of `other`. Agents of release 0.2.0 chose
+    /// their own label `site`, so that label alone gives no access to hosts that an admin has put in the site.
     pub(crate) fn may_use_bmc_of(&self, other: &Self) -> bool {
         self.meta.id != other.meta.id
             && self.is_in_site(other.site_name())

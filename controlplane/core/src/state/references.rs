@@ -114,7 +114,11 @@ references! {
             receiver.spec.secrets().any(|name| secret.is(&receiver.meta.project, name))
         },
     }
+    Token(tokens) {
+        Project: Refuse if |token, project| token.spec.projects.contains(project.name) && token.uses_left() > 0,
+    }
     Host(hosts) {
+        Project: Refuse if |host, project| host.spec.projects.contains(project.name),
         Secret: Refuse if |host, secret| {
             host.spec.credentials.as_ref().is_some_and(|own| secret.is(&own.project, &own.name))
         },

@@ -238,10 +238,15 @@ impl Host {
         self.site().unwrap_or(DEFAULT_SITE)
     }
 
-    /// The site that the host's spec or agent names, if the host is not in it yet.
+    /// The label `site` that the host's spec asks for, or else the present one.
+    pub(crate) fn wanted_site(&self) -> Option<&str> {
+        let labelled = self.spec.labels.as_ref().and_then(|labels| labels.value(SITE_LABEL));
+        self.spec.site.as_ref().map(Name::as_str).or(labelled).or(self.site())
+    }
+
+    /// The [`Self::wanted_site`] of a host that has reported, if it is not in that site yet.
     pub(crate) fn next_site(&self) -> Option<&str> {
-        let reported = self.status.inventory.as_ref()?.labels.value(SITE_LABEL);
-        let wanted = self.spec.site.as_ref().map(Name::as_str).or(reported).unwrap_or(DEFAULT_SITE);
+        let wanted = self.wanted_site().filter(|_| self.status.inventory.is_some())?;
         (wanted != self.site_name()).then_some(wanted)
     }
 

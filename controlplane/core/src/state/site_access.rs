@@ -23,7 +23,7 @@ impl State {
             ResourceId::Site(id) => Some(resources.sites.get(id)?.meta.name.as_str()),
             ResourceId::Host(id) => {
                 let host = self.host(id)?;
-                // A host may not have told its site yet.
+                // A host without an inventory may turn out to be a cloud host.
                 let is_known = host.status.inventory.is_some() || host.spec.site.is_some();
                 (is_known && host.cloud().is_none()).then(|| host.site_name())
             }

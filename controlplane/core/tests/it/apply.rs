@@ -8,6 +8,7 @@ mod clocks;
 mod disk_moves;
 mod drills;
 mod host_choice;
+mod host_labels;
 mod keys;
 mod logins;
 mod lost_hosts;

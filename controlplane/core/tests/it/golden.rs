@@ -288,13 +288,8 @@ fn new_token() -> NewToken {
     Manifest::unnamed(
         token(),
         TokenSpec {
-            role: JoinRole::Host,
-            secret: SECRET,
-            expires_at: Timestamp(3_600_000),
-            uses: 3,
             replaces: Some(MemberId(2)),
-            host: None,
-            site: None,
+            ..TokenSpec::new(JoinRole::Host, SECRET, Timestamp(3_600_000), 3)
         },
     )
 }

@@ -70,7 +70,7 @@ impl Cluster {
             let mut inventory = lab.state.host(host).unwrap().status.inventory.clone().unwrap();
             (inventory.agent_version, inventory.cpu.architecture) =
                 ("1.0.0".into(), "x86_64".into());
-            inventory.labels = Labels::from_pairs([["site=b", "site=a"][n as usize % 2]]).unwrap();
+            lab.label(n, [["site=b", "site=a"][n as usize % 2]]);
             lab.apply(HostCommand::SetInventory { host, inventory }).unwrap();
         }
         let mut image =

@@ -29,7 +29,7 @@ pub(crate) trait ApiKind: Kind {
 /// A resource kind whose labels and spec clients can replace with a PUT request.
 pub(crate) trait Updatable: ApiKind {
     /// Whether API clients are barred from changing the labels, as for hosts, whose labels come
-    /// from their agents.
+    /// from their spec.
     const READ_ONLY_LABELS: bool = false;
     /// The resource's spec in the form that API clients send.
     type Input: Serialize + DeserializeOwned + ToSchema + Send;

@@ -13,6 +13,7 @@ use novacron_controlplane_core::command::{FailoverScope, HostCommand};
 use novacron_controlplane_core::resources::host::{Host, HostSpec};
 use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::identity::access::{AccessKind, Verb};
+use novacron_protocol::site::SITE_LABEL;
 
 use super::view;
 use crate::api::context::Api;
@@ -56,19 +57,34 @@ impl Updatable for HostSpec {
             cordon: self.cordon.clone(),
             taints: self.taints.clone(),
             site: self.site.clone(),
+            labels: self.labels.clone(),
+            projects: Some(self.projects.clone()).filter(|it| !it.is_empty()),
         }
     }
 
     fn update(&mut self, input: HostInput) -> Result<(), ApiError> {
         check_bounds("/spec", &input)?;
         (self.cordon, self.taints) = (input.cordon, input.taints);
-        // A client that does not know of sites must not take the host out of its own.
+        if input.labels.as_ref().is_some_and(|it| it.value(SITE_LABEL).is_some()) {
+            return Err(ApiError::invalid(
+                "/spec/labels",
+                "must not contain `site`; set the field `site`",
+            ));
+        }
+        // A client that does not know of these fields must not clear them.
         self.site = input.site.or(self.site.take());
+        self.labels = input.labels.or(self.labels.take());
+        if let Some(projects) = input.projects {
+            self.projects = projects;
+        }
         Ok(())
     }
 
     fn authorize(ctx: &RequestContext, old: Option<&Self>, new: &Self) -> Result<(), ApiError> {
-        if old.is_some_and(|old| old.site == new.site) {
+        // These decide which VMs and keys the host gets.
+        if old.is_some_and(|old| {
+            (&old.site, &old.labels, &old.projects) == (&new.site, &new.labels, &new.projects)
+        }) {
             return Ok(());
         }
         ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Sites, None)

@@ -9,6 +9,7 @@ use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::resources::token::{Token, TokenSpec};
 use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::site::SITE_LABEL;
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::{DialAddress, TokenId};
 
@@ -43,6 +44,8 @@ impl ApiKind for TokenSpec {
             host: token.spec.host,
             replaces: token.spec.replaces,
             site: token.spec.site.clone(),
+            host_labels: token.spec.host_labels.clone(),
+            projects: token.spec.projects.clone(),
             valid: token.uses_left() > 0 && !token.is_expired(api.clock.timestamp()),
         }
     }
@@ -54,10 +57,20 @@ impl ApiKind for TokenSpec {
     responses((status = 201, description = "The token", body = TokenCreated)))]
 async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiResult {
     check(&request)?;
-    let CreateToken { role, ttl_ms, uses, host, replaces, site } = request;
+    let CreateToken { role, ttl_ms, uses, host, replaces, site, host_labels, projects } = request;
     let (id, secret) = (TokenId::from_uuid(ctx.new_id()), random::secret());
     let expires_at = ctx.api.clock.timestamp() + ttl_ms;
-    let spec = TokenSpec { role, secret: secret.digest(), expires_at, uses, replaces, host, site };
+    let spec = TokenSpec {
+        role,
+        secret: secret.digest(),
+        expires_at,
+        uses,
+        replaces,
+        host,
+        site,
+        host_labels,
+        projects,
+    };
     let change = ctx.change(Command::create(Manifest::unnamed(id, spec))).await?;
     if change.outcome != Outcome::Stored(ResourceId::Token(id)) {
         return Err(secret_already_returned("token"));
@@ -101,6 +114,9 @@ fn check(request: &CreateToken) -> Result<(), ApiError> {
     }
     if request.replaces.is_some() && request.uses != 1 {
         errors.push(("/uses", "must be 1 when `replaces` is set".to_owned()));
+    }
+    if request.host_labels.value(SITE_LABEL).is_some() {
+        errors.push(("/host_labels", "must not contain `site`; set the field `site`".to_owned()));
     }
     check_fields(errors)
 }

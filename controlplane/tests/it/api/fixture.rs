@@ -327,13 +327,8 @@ impl TestMember {
         self.propose(Command::create(Manifest::unnamed(
             token,
             TokenSpec {
-                role: JoinRole::Host,
-                secret: key,
-                expires_at: Timestamp(u64::MAX),
-                uses: 1,
-                replaces: None,
-                host: None,
-                site: None,
+                host_labels: Labels::from_pairs(["zone=a"]).unwrap(),
+                ..TokenSpec::new(JoinRole::Host, key, Timestamp(u64::MAX), 1)
             },
         )));
         let host = HostId::from_uuid(Uuid::new_v4());
@@ -354,15 +349,19 @@ impl TestMember {
             memory: ByteCount::gib(16),
             disk: ByteCount::gib(100),
         };
-        let inventory = HostInventory {
-            labels: Labels::from_pairs(["zone=a"]).unwrap(),
-            ..HostInventory::new(name.parse().unwrap(), capacity)
-        };
+        let inventory = HostInventory::new(name.parse().unwrap(), capacity);
         self.propose(HostCommand::SetInventory { host, inventory }.into());
         self.propose(
             HostCommand::SetConnectivity { hosts: vec![(host, Connectivity::Connected)] }.into(),
         );
         host
+    }
+
+    /// Replaces the labels of `host` with `KEY=VALUE` pairs.
+    pub(crate) fn label(&self, host: HostId, pairs: &[&str]) {
+        let mut manifest = Manifest::from(self.state().host(host).unwrap());
+        manifest.spec.labels = Some(Labels::from_pairs(pairs.iter().copied()).unwrap());
+        self.propose(Command::update(manifest, None));
     }
 
     /// Places a VM on `host` and reports it as being in `state`, standing in for the scheduler and

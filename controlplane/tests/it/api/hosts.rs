@@ -42,7 +42,7 @@ fn drain_can_be_planned_started_and_cancelled() {
 }
 
 #[test]
-fn manifest_sets_the_cordon_and_keeps_the_agents_labels() {
+fn manifest_sets_the_cordon_and_keeps_the_labels() {
     let member = TestMember::start();
     member.host("h1");
     let put = |spec| member.call("PUT", "/hosts/h1", Some(json!({ "name": "h1", "spec": spec })));
@@ -50,6 +50,30 @@ fn manifest_sets_the_cordon_and_keeps_the_agents_labels() {
     assert_eq!((&host["spec"]["cordon"], &host["labels"]["zone"]), (&json!("fan"), &json!("a")));
     assert_eq!(put(json!({ "cordon": "" })).problem().errors[0].pointer, "/spec/cordon");
     assert_eq!(put(json!({})).expect(200).json["spec"]["cordon"], json!(null));
+}
+
+#[test]
+fn only_an_admin_assigns_labels_and_projects() {
+    let member = TestMember::start();
+    member.host("h1");
+    let operator = member.user("olga", "operator");
+    let body = |spec| Some(json!({ "name": "h1", "spec": spec }));
+    for spec in [json!({ "labels": { "disk": "ceph" } }), json!({ "projects": ["default"] })] {
+        member.request("PUT", "/hosts/h1").bearer(&operator).send(body(spec.clone())).expect(403);
+        member.call("PUT", "/hosts/h1", body(spec)).expect(200);
+    }
+    let host = member
+        .request("PUT", "/hosts/h1")
+        .bearer(&operator)
+        .send(body(json!({ "cordon": "fan" })))
+        .expect(200)
+        .json;
+    assert_eq!(
+        (&host["labels"], &host["spec"]["projects"]),
+        (&json!({ "disk": "ceph" }), &json!(["default"]))
+    );
+    let refused = member.call("PUT", "/hosts/h1", body(json!({ "labels": { "site": "a" } })));
+    assert_eq!(refused.problem().errors[0].pointer, "/spec/labels");
 }
 
 #[test]

@@ -8,9 +8,6 @@ mod query;
 
 use std::fs;
 
-use novacron_controlplane_core::command::HostCommand;
-use novacron_protocol::Labels;
-
 use crate::api::fixture::TestMember;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
@@ -72,8 +69,6 @@ fn unattached_volumes_are_counted() {
 fn hosts_are_listed_with_their_site() {
     let member = TestMember::start();
     let host = member.host("h1");
-    let mut inventory = member.state().host(host).unwrap().status.inventory.clone().unwrap();
-    inventory.labels = Labels::from_pairs(["site=shop"]).unwrap();
-    member.propose(HostCommand::SetInventory { host, inventory }.into());
+    member.label(host, &["site=shop"]);
     assert!(scrape(&member).contains(r#"novacron_host_site{peer="h1",site="shop"} 1"#));
 }

@@ -462,15 +462,7 @@ pub(crate) fn token(id: MemberId) -> TokenId {
 pub(crate) fn create_token(id: MemberId) -> Envelope {
     let token = NewToken::unnamed(
         token(id),
-        TokenSpec {
-            role: JoinRole::Member,
-            secret: Digest([3; 32]),
-            expires_at: Timestamp(u64::MAX),
-            uses: 1,
-            replaces: None,
-            host: None,
-            site: None,
-        },
+        TokenSpec::new(JoinRole::Member, Digest([3; 32]), Timestamp(u64::MAX), 1),
     );
     Envelope::system(Timestamp(1), Command::create(token))
 }

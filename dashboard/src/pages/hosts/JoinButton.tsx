@@ -6,7 +6,7 @@ import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { formatDateTime, shellQuote } from "~/lib/format";
 import { SiteField } from "~/pages/sites/SiteField";
-import { Button, Command, Dialog, FormDialog, Notice, NumberField } from "~/ui";
+import { Button, Command, Dialog, FormDialog, LabelsField, ListField, Notice, NumberField } from "~/ui";
 
 type JoinRole = Schema<"JoinRole">;
 
@@ -23,6 +23,8 @@ export function JoinDialog({ kind: role, host, site: preset = "", onClose }: Joi
   const title = host ? `Replace ${host.name}` : `Add ${role}`;
   const [uses, setUses] = useState(1);
   const [site, setSite] = useState(preset);
+  const [labels, setLabels] = useState<Record<string, string>>({});
+  const [projects, setProjects] = useState<string[]>([]);
   const [hours, setHours] = useState(1);
   const [created, setCreated] = useState<Schema<"TokenCreated">>();
   async function create() {
@@ -33,7 +35,7 @@ export function JoinDialog({ kind: role, host, site: preset = "", onClose }: Joi
     setCreated(
       await unwrap(
         api.POST("/api/v1/tokens", {
-          body: { role, uses, host: host?.id, site: site || undefined, ttl_ms: hours * 3_600_000 },
+          body: { role, uses, host: host?.id, site: site || undefined, host_labels: labels, projects, ttl_ms: hours * 3_600_000 },
         }),
       ),
     );
@@ -56,10 +58,16 @@ export function JoinDialog({ kind: role, host, site: preset = "", onClose }: Joi
         {role === "host" && !host && (
           <SiteField
             name="/site"
-            hint="Optional: replaces the label site in agent.toml"
+            hint="Optional"
             value={site}
             onChange={setSite}
           />
+        )}
+        {role === "host" && !host && (
+          <>
+            <LabelsField name="/host_labels" value={labels} onChange={setLabels} />
+            <ListField label="Projects" name="/projects" hint="Separated by commas; empty for all" value={projects} onChange={setProjects} />
+          </>
         )}
         {role === "host" && !host && (
           <NumberField

@@ -5,6 +5,7 @@ import { api, type Schema, unwrap, useAction } from "~/api";
 import { MoveHostDialog } from "~/pages/sites/MoveHostDialog";
 import { siteOfHost } from "~/pages/sites/sites";
 import type { MenuItem } from "~/ui";
+import { AssignDialog } from "./AssignDialog";
 import { CredentialsDialog } from "./cloud";
 import {
   ConfirmDownDialog,
@@ -53,6 +54,7 @@ export function useHostActions() {
             onSelect: open(DrainDialog),
             disabledReason: host.cloud && "VMs cannot migrate from a cloud host",
           },
+      { label: "Edit labels and projects", needs: ["write", "sites"], onSelect: open(AssignDialog) },
       { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
       {
         label: "Move to another site",

@@ -3,7 +3,6 @@
 
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::RebalanceCommand;
-use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::group::{AutoscalePolicy, GroupSpread, InstanceGroupSpec};
 use novacron_protocol::scheduling::rebalance::{RebalanceMode, RebalancerSettings};
@@ -42,16 +41,7 @@ impl SchedulingWorkload {
                 let node = rng.index(self.hosts);
                 let taint = Taint { key: name("reserved"), value: None, soft: false };
                 let taints = rng.chance(300).then_some(taint).into_iter().collect();
-                let spec = HostSpec { taints, ..HostSpec::default() };
-                let host = Manifest::new(
-                    bootstrap::host_id(self.cluster, node),
-                    bootstrap::host_name(node),
-                    spec,
-                );
-                Some(Command::update(
-                    Manifest { labels: bootstrap::host_labels(node), ..host },
-                    None,
-                ))
+                Some(Command::update(bootstrap::host(self.cluster, node, taints), None))
             }
             _ => None,
         }

@@ -11,7 +11,7 @@ use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::network::BRIDGE;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Plan, agent, process};
+use novacron_tests::lab::{Plan, process};
 use novacron_tests::wait;
 
 use crate::guests::safety::ensure_rejected;
@@ -70,7 +70,7 @@ fn repositories_and_the_recovery_key_bring_back_the_cluster_and_its_vms() -> Res
         wait::until("the lease to end", LIMIT, || cli.run_line("host delete h1 --lost").map(Some))?;
         cli.run_line("vm delete db")?;
         cli.run_line("vm delete direct")?;
-        host.join(&agent::host_token(&cli)?)?;
+        host.join(&host.token(&cli)?)?;
         host.agent.start()?;
         cli.run_line(&format!(
             "backup restore {} --as db --keep-identity --start",

@@ -146,9 +146,18 @@ impl Transaction<'_> {
             (JoinRole::Host, None) => self.admit_host(join),
             (JoinRole::Member, _) => self.admit_member(join),
         }?;
-        let site = self.token(join.token).and_then(|token| token.spec.site.clone());
-        if let (Outcome::Host(host), Some(site)) = (&outcome, site) {
-            self.assign_site(*host, Some(site));
+        if let (Outcome::Host(host), Some(token)) = (&outcome, self.token(join.token)) {
+            let TokenSpec { site, host_labels, projects, .. } = token.spec.clone();
+            if site.is_some() || !host_labels.is_empty() || !projects.is_empty() {
+                self.assign(*host, |spec| {
+                    spec.site = site.or(spec.site.take());
+                    spec.labels =
+                        Some(host_labels).filter(|it| !it.is_empty()).or(spec.labels.take());
+                    if !projects.is_empty() {
+                        spec.projects = projects;
+                    }
+                });
+            }
         }
         Ok(outcome)
     }

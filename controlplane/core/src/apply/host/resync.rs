@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::limits::{HOSTS_MAX, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
-use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
+use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
@@ -48,9 +48,8 @@ impl Transaction<'_> {
         check_limit(self.resources.hosts.len(), HOSTS_MAX, "hosts")?;
         let name = self.claim_host_name(&inventory.name, id);
         // Only the host's desired state still knows the site that its token gave it.
-        let labelled = inventory.labels.value(SITE_LABEL).unwrap_or(DEFAULT_SITE);
         let spec = HostSpec {
-            site: site.filter(|it| it.as_str() != labelled).cloned(),
+            site: site.filter(|it| it.as_str() != DEFAULT_SITE).cloned(),
             ..HostSpec::default()
         };
         let mut host = self.new_object(Manifest::new(id, name.clone(), spec));
@@ -72,6 +71,10 @@ impl Transaction<'_> {
         self.update_host(id, |status| status.recovery = is_held.then(Box::default));
         let message =
             format!("host {name} re-registered: it joined after the restored backup was taken");
+        let message = match self.is_from_0_2 {
+            true => message,
+            false => format!("{message}; assign its labels and projects again"),
+        };
         self.record_difference(&message);
         self.emit(EventKind::HostResynced, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))

@@ -69,7 +69,7 @@ impl Transaction<'_> {
         let (id, name, is_shared) = (pool.meta.id, &pool.meta.name, pool.is_shared());
         let inventory = host.status.inventory.as_ref().filter(|it| it.cloud.is_none())?;
         let known = host.status.pools.get(name);
-        let is_selected = !inventory.is_witness && pool.spec.settings.selects(&inventory.labels);
+        let is_selected = !inventory.is_witness && pool.spec.settings.selects(&host.meta.labels);
         let has_disks = || {
             let mut volumes = inventory.volumes.iter().filter(|_| !is_shared);
             host.status.allocated.pools.contains_key(name)

@@ -13,6 +13,7 @@ use novacron_protocol::site::SiteSpec;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::vm::VmSpec;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{ByteCount, Digest, ImageId, Timestamp, VcpuCount};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -32,6 +33,7 @@ use crate::resources::identity::secret::SecretSpec;
 use crate::resources::image::ImageSpec;
 use crate::resources::pool::StoragePoolSpec;
 use crate::resources::scheduling::group::InstanceGroupSpec;
+use crate::resources::token::TokenSpec;
 use crate::resources::user::{UserKind, UserSpec};
 use crate::state::State;
 use crate::state::references::REFERENCES;
@@ -172,8 +174,12 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
             put(state, decode::<ReceiverSpec>(json!({ "target": target, "secret": "x" })), |()| {})
         }
         K::Host => {
-            let credentials = Some(SecretRef { project: parse("default"), name: x });
-            put(state, HostSpec { credentials, ..HostSpec::default() }, |_| {})
+            let credentials = Some(SecretRef { project: parse("default"), name: x.clone() });
+            put(state, HostSpec { credentials, projects: vec![x], ..HostSpec::default() }, |_| {})
+        }
+        K::Token => {
+            let token = TokenSpec::new(JoinRole::Host, IMAGE.0, Timestamp(1), 1);
+            put(state, TokenSpec { projects: vec![x], ..token }, |_| {})
         }
         K::Binding => put(
             state,

@@ -14,7 +14,7 @@ use novacron_protocol::metrics::alert::{
 };
 use novacron_protocol::metrics::query::{QueryResult, ResultSeries, SeriesQuery, WindowFunction};
 use novacron_protocol::vm::{StopMode, VmState};
-use novacron_protocol::{Labels, Millis, ObjectId, UtcTime};
+use novacron_protocol::{Millis, ObjectId, UtcTime};
 
 use crate::fixture::{Fixture, host, id, name, vm};
 
@@ -35,10 +35,8 @@ impl AlertLab {
     fn new(condition: AlertCondition, for_ms: u64) -> Self {
         let mut cluster = Fixture::new();
         for n in [1, 2] {
-            let host = cluster.add_host(n, 8, 8);
-            let mut inventory = cluster.state.host(host).unwrap().status.inventory.clone().unwrap();
-            inventory.labels = Labels::from_pairs(["site=a"]).unwrap();
-            cluster.apply(HostCommand::SetInventory { host, inventory }).unwrap();
+            cluster.add_host(n, 8, 8);
+            cluster.label(n, ["site=a"]);
         }
         cluster.run_vm(1, "web", 1);
         let mut lab = Self { cluster, evaluator: AlertEvaluator::default() };

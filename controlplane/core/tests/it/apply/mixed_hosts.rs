@@ -54,8 +54,8 @@ fn offer(lab: &mut Fixture, n: u128, platform: HostPlatform) {
     }
     let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
     inventory.platform = Some(platform.into());
-    inventory.labels = novacron_protocol::Labels::from_pairs([format!("n={n}").as_str()]).unwrap();
     lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+    lab.label(n, [format!("n={n}").as_str()]);
 }
 
 /// Builds a cluster of `hosts` in which VM 1 runs on host 1.

@@ -19,7 +19,7 @@ use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
 use novacron_protocol::site::status::{HostLossTolerance, SiteHealth};
 use novacron_protocol::vm::{DataDisk, HaPolicy, VmSpec, VmState};
 use novacron_protocol::wire::site::LeaseReport;
-use novacron_protocol::{ByteCount, Digest, HostId, Labels, Timestamp, UserId};
+use novacron_protocol::{ByteCount, Digest, HostId, Timestamp, UserId};
 
 use super::sites::settle;
 use crate::fixture::{Fixture, code, event_lines, host, id, name, new_vm, operation, vm};
@@ -43,9 +43,7 @@ fn shop() -> Fixture {
     let mut lab = Fixture::new();
     for (n, label) in (1..).zip(["site=a", "site=a", "site=b"]) {
         lab.add_host(n, 8, 8);
-        let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs([label]).unwrap();
-        lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+        lab.label(n, [label]);
     }
     add_key(&mut lab, 1);
     set_bmc(&mut lab, b"stored");
@@ -219,9 +217,7 @@ fn new_site_label_waits_for_an_unreachable_standby_host() {
     let site = |lab: &Fixture| lab.state.host(host(1)).unwrap().site_name().to_owned();
     let hosts = vec![(host(2), Connectivity::Disconnected)];
     lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
-    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
-    inventory.labels = Labels::from_pairs(["site=b"]).unwrap();
-    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    lab.label(1, ["site=b"]);
     assert_eq!(site(&lab), "a");
     assert!(lab.state.desired_set(host(1)).unwrap().site.unwrap().knows(host(2)));
     assert!(event_lines(&lab.state).contains("stays in site a"));

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::resources::site_credential::SiteCredentialSpec;
 use novacron_controlplane_core::store::Manifest;
+use novacron_protocol::ObjectId;
 use novacron_protocol::limits::CREDENTIALS_PER_SITE_MAX;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::site::credential::SiteSecret;
-use novacron_protocol::{Labels, ObjectId};
 
 use crate::fixture::{Fixture, host, id, name};
 
@@ -28,9 +27,7 @@ fn three_sites() -> Fixture {
     let mut lab = Fixture::new();
     for (n, label) in [(1, "site=a"), (2, "site=b"), (3, "x=y")] {
         lab.add_host(n, 8, 8);
-        let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs([label]).unwrap();
-        lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+        lab.label(n, [label]);
     }
     settle(&mut lab);
     lab

@@ -26,10 +26,8 @@ fn the_default_site_selects_the_hosts_without_a_label() {
 fn a_voter_learns_that_any_host_of_its_site_has_rejoined_or_was_removed() {
     let mut lab = Fixture::new();
     for n in 1..=7 {
-        let host = lab.add_host(n, 8, 8);
-        let mut inventory = lab.state.host(host).unwrap().status.inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs(["site=a"]).unwrap();
-        lab.apply(HostCommand::SetInventory { host, inventory }).unwrap();
+        lab.add_host(n, 8, 8);
+        lab.label(n, ["site=a"]);
     }
     settle(&mut lab);
     let voter = lab.state.site_voters("a")[0];

@@ -11,7 +11,7 @@ use novacron_protocol::vm::{
     DataDisk, DiskRetention, HaPolicy, StopMode, TargetState, VmState, VmStatus,
 };
 use novacron_protocol::wire::desired::DesiredSet;
-use novacron_protocol::{ByteCount, Labels, Millis, Timestamp};
+use novacron_protocol::{ByteCount, Millis, Timestamp};
 
 use super::site_voters::VotingSite;
 use crate::fixture::{Fixture, host, name, new_vm, vm};
@@ -136,9 +136,7 @@ fn removing_the_silent_host_ends_the_wait() {
 fn moving_a_host_does_not_end_the_wait() {
     let (mut lab, stale, _) = restored_before_a_failover();
     resync(&mut lab, 1, &stale);
-    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
-    inventory.labels = Labels::from_pairs(["site=b"]).unwrap();
-    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    lab.label(1, ["site=b"]);
     assert_eq!(lab.state.desired_set(host(1)), None);
 }
 

@@ -33,7 +33,7 @@ impl VotingSite {
     pub(super) fn add(&mut self, n: u128, is_witness: bool) {
         let host = self.lab.add_host(n, 8, 8);
         let mut inventory = self.lab.state.host(host).unwrap().status.inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs(["site=a"]).unwrap();
+        self.lab.label(n, ["site=a"]);
         inventory.is_witness = is_witness;
         self.apply(HostCommand::SetInventory { host, inventory });
     }
@@ -115,9 +115,7 @@ fn cordoned_voter_votes_on_only_while_no_other_host_can() {
 fn host_gains_no_say_in_another_site_by_reporting_its_hosts_as_voters() {
     let mut site = VotingSite::new(3);
     site.report_voters(1, &[2, 3]);
-    let mut inventory = site.lab.state.host(host(3)).unwrap().status.inventory.clone().unwrap();
-    inventory.labels = Labels::from_pairs(["site=b"]).unwrap();
-    site.apply(HostCommand::SetInventory { host: host(3), inventory });
+    site.apply(site.lab.labelling(3, Labels::from_pairs(["site=b"]).unwrap()));
 
     site.report_voters(2, &[1, 3]);
     assert!(!site.lab.state.may_speak_of(host(2), host(3)) && !site.view(3).knows(host(2)));

@@ -25,9 +25,7 @@ fn site_peers_are_connected_hosts_of_the_same_site_that_use_the_image() {
     let mut lab = Fixture::new();
     for (n, label) in (1..).zip(["site=a", "site=a", "site=a", "site=a", "site=b", "x=y", "x=y"]) {
         lab.add_host(n, 8, 8);
-        let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs([label]).unwrap();
-        lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+        lab.label(n, [label]);
     }
     for n in [3, 2, 1, 5, 6] {
         lab.now += 1;
@@ -61,9 +59,7 @@ pub(super) fn two_shops() -> Fixture {
         [(1, 8, "site=a"), (2, 8, "site=a"), (3, 64, "site=b"), (4, 64, "site=b")]
     {
         lab.add_host(n, size, size.into());
-        let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs([site]).unwrap();
-        lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+        lab.label(n, [site]);
     }
     settle(&mut lab);
     lab

@@ -235,7 +235,7 @@ impl RandomCluster {
     fn relabel(&mut self, n: u128) {
         let text =
             self.pick(&["", "ssd=y", "site=a,rack=1,ssd=y", "site=a,rack=2", "site=b,rack=1"]);
-        edit_host(&mut self.lab, n, |it| it.labels = labels(text));
+        self.lab.apply(self.lab.labelling(n, labels(text))).unwrap();
     }
 
     fn spec(&mut self) -> VmSpec {

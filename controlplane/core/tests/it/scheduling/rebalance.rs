@@ -173,9 +173,7 @@ fn labels(key: &str, value: &str) -> Labels {
 }
 
 fn label_host(lab: &mut Fixture, n: u128, key: &str, value: &str) {
-    let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
-    inventory.labels = labels(key, value);
-    lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+    lab.apply(lab.labelling(n, labels(key, value))).unwrap();
 }
 
 fn keep_apart(spec: &mut VmSpec, weight: Option<u8>) {

@@ -38,9 +38,7 @@ fn lab() -> Fixture {
 }
 
 fn relabel(lab: &mut Fixture, n: u128, text: &str) {
-    let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
-    inventory.labels = labels(text);
-    lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+    lab.apply(lab.labelling(n, labels(text))).unwrap();
 }
 
 fn none() -> PlacementRules {

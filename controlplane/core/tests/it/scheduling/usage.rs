@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use novacron_controlplane_core::command::{HostCommand, VmAction};
+use novacron_controlplane_core::command::VmAction;
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::scheduling::cost::Prices;
@@ -10,7 +10,7 @@ use novacron_protocol::scheduling::host_group::HostGroupSpec;
 use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::{Labels, ObjectId, VcpuCount};
 
-use crate::fixture::{Fixture, host, id, name, new_vm};
+use crate::fixture::{Fixture, id, name, new_vm};
 
 const HOUR: u64 = 3_600;
 
@@ -68,9 +68,7 @@ fn prices_apply_from_the_moment_a_host_joins_their_group() {
     group.spec.selector = labels.clone();
     let mut lab = cluster(group);
     lab.now += HOUR;
-    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
-    inventory.labels = labels;
-    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    lab.apply(lab.labelling(1, labels)).unwrap();
     lab.now += HOUR;
     assert_eq!(usage(&lab, 0..1), "4 vCPU h, 2 GiB h: 2.00");
 }

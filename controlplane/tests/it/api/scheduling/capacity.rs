@@ -1,7 +1,5 @@
 //! What-if simulations, cost estimates and usage reports.
 
-use novacron_controlplane_core::command::HostCommand;
-use novacron_protocol::Labels;
 use novacron_protocol::vm::VmState;
 use serde_json::json;
 
@@ -12,9 +10,7 @@ fn what_if_fails_racks_and_sites_and_changes_nothing() {
     let member = TestMember::start();
     let [h1, ..] = [("h1", "site=a"), ("h2", "site=a"), ("h3", "site=b")].map(|(name, site)| {
         let host = member.host(name);
-        let mut inventory = member.state().host(host).unwrap().status.inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs([site, "rack=r1"]).unwrap();
-        member.propose(HostCommand::SetInventory { host, inventory }.into());
+        member.label(host, &[site, "rack=r1"]);
         host
     });
     let mut body = member.vm_body("web", member.image("tiny"));

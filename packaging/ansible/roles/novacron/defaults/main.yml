@@ -10,6 +10,8 @@ novacron_cluster_name: novacron
 novacron_name: "{{ inventory_hostname_short | lower }}"
 # IPv4 address or DNS name at which others reach this member. It cannot change later.
 novacron_address: "{{ ansible_host | default(inventory_hostname) }}"
+# Options of `novacron token create` that assign a new host its site, labels and projects.
+novacron_token_options: ""
 # Further settings, in the format of controlplane.toml and agent.toml.
 novacron_member_config: ""
 novacron_agent_config: ""

@@ -7,7 +7,7 @@
 
     - name: Create a host token
       ansible.builtin.command:
-        cmd: "{{ novacron_cli }} token create --role host --ttl 10m"
+        cmd: "{{ novacron_cli }} token create --role host --ttl 10m {{ novacron_token_options }}"
         stdin: "{{ novacron_context }}"
       delegate_to: "{{ novacron_issuer }}"
       register: novacron_token
