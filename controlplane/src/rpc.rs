@@ -1,6 +1,7 @@
 //! Serves the QUIC sessions of agents, other members and joining nodes.
 
 pub mod admission;
+pub mod authority;
 pub mod bandwidth_profile;
 pub mod sessions;
 pub mod site_links;

@@ -11,12 +11,14 @@
 //! | [`member`] | two members | long-lived streams and RPCs |
 //! | [`raft`] | two members | frames in traffic class `lease` |
 //! | [`call`] | any two nodes | one stream per RPC |
+//! | [`authority`] | hosts | the table of what a host may send |
 //! | [`telemetry`] | agent and member | frames in traffic class `telemetry` |
 //! | [`upgrade`], [`fault`] | leader and any node | parts of [`call`] messages |
 //! | [`federation`] | members of peered clusters | parts of [`call`] messages |
 //! | [`local`] | CLI and agent | JSON on the agent's admin socket |
 
 pub mod agent;
+pub mod authority;
 pub mod call;
 pub mod class;
 pub mod desired;

@@ -15,7 +15,8 @@ use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
 use novacron_protocol::storage::image::ImageChunk;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::ToAgent;
-use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::authority::Recipient;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::fault::NodeFault;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
@@ -397,6 +398,11 @@ async fn serve_host(
         let images = Arc::clone(&images);
         calls.spawn(async move {
             let sent = match *call.request() {
+                ref request if request.authority().recipient != Recipient::Hosts => {
+                    tracing::warn!(%host, request = request.authority().message, "refused a request of another host");
+                    let reason = "hosts are not allowed to make this request".to_owned();
+                    call.respond(&CallResponse::Rejected(CallRejection::Forbidden(reason))).await
+                }
                 CallRequest::ImageChunk { file, index, ticket } if cluster.is_none() => {
                     images.serve_chunk(call, file, index, ticket).await
                 }

@@ -12,6 +12,7 @@ mod cost;
 pub mod credentials;
 mod digest;
 pub mod group;
+mod host_authority;
 mod idempotency;
 mod network;
 mod peer;

@@ -42,6 +42,7 @@ use crate::raft::net::mesh::RaftMesh;
 use crate::raft::net::snapshot_transfer::SnapshotReceiver;
 use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, StoreError};
 use crate::rpc::admission::{Admission, addresses, revoked_in};
+use crate::rpc::authority::HostAuthorizer;
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, MetricsServices, SessionServer};
 use crate::rpc::site_links::SiteLinks;
@@ -211,6 +212,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         admission: admission.clone(),
         identity: Arc::clone(&identity),
         auditor: auditor.clone(),
+        authorizer: HostAuthorizer::new(cluster.clone(), blobs.clone(), auditor.clone()),
         audit: audit.clone(),
         blobs: blobs.clone(),
         metrics: SetOnce::new(),

@@ -40,6 +40,7 @@ use crate::raft::net::mesh::RaftMesh;
 use crate::raft::net::snapshot_transfer::SnapshotReceiver;
 use crate::raft::{RaftHandle, SnapshotRejection};
 use crate::rpc::admission::{Admission, addresses};
+use crate::rpc::authority::{AllowedImages, HostAuthorizer};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::site_links::SiteLinks;
 use crate::rpc::witness::Witness;
@@ -66,6 +67,7 @@ pub struct SessionServer {
     pub admission: Admission,
     pub identity: Arc<IdentityStore>,
     pub auditor: Auditor,
+    pub authorizer: HostAuthorizer,
     pub audit: AuditArchive,
     pub blobs: BlobStore,
     pub upgrades: UpgradeService,
@@ -251,7 +253,11 @@ impl SessionServer {
                 Ok((_, bytes)) => bytes,
                 Err(end) => return end,
             };
-            let agent_message = match FromAgent::from_frame(&bytes) {
+            let message = FromAgent::from_frame(&bytes);
+            if let Ok(message) = &message {
+                self.authorizer.audit_report(host, message);
+            }
+            let agent_message = match message {
                 Ok(FromAgent::RateMax(rate)) => {
                     session.set_rate_max(rate);
                     continue;
@@ -318,19 +324,21 @@ impl SessionServer {
 
     async fn serve_calls(self: &Arc<Self>, session: &Session) -> SessionError {
         let permits = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
+        let images = Arc::new(AllowedImages::default());
         loop {
             let permit = Arc::clone(&permits).acquire_owned().await;
             match session.accept_call().await {
                 Ok(call) => {
                     let call = Box::new(call);
                     let (sessions, session) = (Arc::clone(self), session.clone());
+                    let images = Arc::clone(&images);
                     let runtime = match (call.request(), session.peer()) {
                         (CallRequest::Propose { .. }, Peer::Member(_)) => &self.raft_runtime,
                         _ => &self.runtime,
                     };
                     runtime.spawn(async move {
                         let peer = session.peer();
-                        if let Err(error) = sessions.dispatch_call(&session, call).await {
+                        if let Err(error) = sessions.dispatch_call(&session, call, &images).await {
                             tracing::debug!(%peer, %error, "cannot respond to an RPC");
                         }
                         drop(permit);
@@ -347,7 +355,14 @@ impl SessionServer {
         &self,
         session: &Session,
         call: Box<IncomingCall>,
+        images: &AllowedImages,
     ) -> Result<(), SessionError> {
+        if let Peer::Host(host) = session.peer()
+            && let Err(rejection) =
+                Box::pin(self.authorizer.authorize(host, call.request(), images)).await
+        {
+            return Box::pin(call.respond(&reject(rejection))).await;
+        }
         match (call.request(), session.peer()) {
             (CallRequest::Telemetry(TelemetryRequest::Push), Peer::Host(host)) => {
                 let telemetry = &self.metrics.wait().await.telemetry;

@@ -1,10 +1,11 @@
-//! Generates `docs/reference/vm-spec.md` from the schema of [`VmSpec`], and the table in
-//! `docs/reference/host-metrics.md` from the metric catalog.
+//! Generates `docs/reference/vm-spec.md` from the schema of [`VmSpec`], and the tables in
+//! `docs/reference/host-metrics.md` and `host-authority.md` from the metric catalog and [`HOST_AUTHORITY`].
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use novacron_protocol::vm::{ChangeEffect, DataDisk, VmSpec};
+use novacron_protocol::wire::authority::HOST_AUTHORITY;
 use novacron_protocol::wire::telemetry::catalog;
 use novacron_protocol::{ByteCount, VcpuCount};
 use serde_json::{Value, json};
@@ -102,16 +103,32 @@ fn vm_spec_reference_is_current() {
 
 #[test]
 fn host_metrics_reference_lists_the_catalog() {
-    const HEADER: &str = "| Name | Labels | Description |\n|---|---|---|\n";
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/host-metrics.md");
-    let read = || std::fs::read_to_string(path).unwrap();
-    let mut page = read().split_once(HEADER).unwrap().0.to_owned() + HEADER;
-    for entry in catalog::ALL {
-        let labels = entry.labels.join(", ");
-        writeln!(page, "| `{}` | {labels} | {} |", entry.name, entry.help).unwrap();
-    }
+    let rows = catalog::ALL.iter().map(|entry| {
+        format!("| `{}` | {} | {} |\n", entry.name, entry.labels.join(", "), entry.help)
+    });
+    check_table("host-metrics.md", "| Name | Labels | Description |\n|---|---|---|\n", rows);
+}
+
+#[test]
+fn host_authority_reference_lists_every_message() {
+    let rows = HOST_AUTHORITY.chunk_by(|a, b| a.scope == b.scope).map(|rows| {
+        let names = Vec::from_iter(rows.iter().map(|row| format!("`{}`", row.message)));
+        format!("| {} | {:?} | {} |\n", names.join(", "), rows[0].recipient, rows[0].scope)
+    });
+    check_table(
+        "host-authority.md",
+        "| Messages | Accepted by | The host reads or changes |\n|---|---|---|\n",
+        rows,
+    );
+}
+
+/// Checks that the reference page `name` ends with the table of `header` and `rows`.
+fn check_table(name: &str, header: &str, rows: impl Iterator<Item = String>) {
+    let path = format!("{}/../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
+    let read = || std::fs::read_to_string(&path).unwrap();
+    let page = read().split_once(header).unwrap().0.to_owned() + header + &String::from_iter(rows);
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(path, &page).unwrap();
+        std::fs::write(&path, &page).unwrap();
     }
     assert!(read() == page, "{path} is stale; run with UPDATE_DOCS=1");
 }

@@ -1,6 +1,7 @@
 //! End-to-end tests of logins, projects, auditing, secrets and certificates.
 
 mod cli_login;
+mod host_authority;
 mod login;
 mod pki;
 mod secret;

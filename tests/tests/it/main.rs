@@ -16,6 +16,7 @@ mod identity;
 mod lab;
 mod lifecycle;
 mod migration;
+mod namespace;
 mod networks;
 mod scheduling;
 mod sites;

@@ -256,7 +256,7 @@ impl Host {
     }
 
     /// Whether the records of this host's VMs are final after the last restore, if there was one.
-    pub(crate) fn is_reconciled(&self) -> bool {
+    pub fn is_reconciled(&self) -> bool {
         !self.status.needs_resync && self.status.recovery.is_none()
     }
 

@@ -1,8 +1,5 @@
 //! Fleet setup and faults that the telemetry tests share.
 
-use std::fs::File;
-use std::os::fd::AsFd as _;
-use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,23 +7,15 @@ use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::namespace::in_member_namespace;
 
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Runs `test` in the members' network namespace, in a fleet of three members and one host.
 pub(super) fn with_lab(name: &str, test: impl FnOnce(&mut Lab) -> Result<()>) -> Result<()> {
     let plan = Plan { name: name.to_owned(), members: 3, hosts: 1, driver: Driver::Simulated };
-    testing::with_lab(plan, CpuLoad::Low, |lab| {
-        let enter =
-            |it: File| move_into_link_name_space(it.as_fd(), Some(LinkNameSpaceType::Network));
-        let original = File::open("/proc/thread-self/ns/net")?;
-        enter(File::open(format!("/run/netns/{}", lab.network.net.name()))?)?;
-        // The teardown kills every process in the namespace, so leave it even after a panic.
-        let result = panic::catch_unwind(AssertUnwindSafe(|| test(lab)));
-        enter(original)?;
-        result.unwrap_or_else(|panic| panic::resume_unwind(panic))
-    })
+    testing::with_lab(plan, CpuLoad::Low, |lab| in_member_namespace(lab, test))
 }
 
 /// Kills the agent, and returns the time of each row in its spool in Unix milliseconds.
