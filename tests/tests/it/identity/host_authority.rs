@@ -17,6 +17,7 @@ use novacron_protocol::wire::agent::{FromAgent, HostReport, ToAgent};
 use novacron_protocol::wire::authority::{HOST_AUTHORITY, Recipient};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::desired::ObservedVm;
+use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::telemetry::TelemetryRequest;
 use novacron_protocol::{Generation, ImageId, ObjectId, Timestamp};
 use novacron_tests::lab::hypervisor::Driver;
@@ -107,8 +108,8 @@ async fn trespass(lab: &Lab, refused: &mut BTreeSet<&'static str>) -> Result<()>
     let endpoint = Endpoint::bind("0.0.0.0:0".parse()?, identity, EndpointOptions::default())?;
     let subnet = lab.network.subnet;
     let member = Box::pin(endpoint.connect((subnet.member_address(1), 7410).into(), None)).await?;
-    let other_host =
-        Box::pin(endpoint.connect((subnet.host_address(1), 7412).into(), None)).await?;
+    let h1 = Some(Peer::Host(fleet.host("h1")?.meta.id));
+    let other_host = Box::pin(endpoint.connect((subnet.host_address(1), 7412).into(), h1)).await?;
 
     let own_blob = CallRequest::Blob { digest: image_of(&own)?.0 };
     ensure!(matches!(call(&member, &own_blob).await?, CallResponse::Blob { .. }));
@@ -197,15 +198,12 @@ async fn send_reports(member: &Session, victim: &VmView) -> Result<()> {
         bail!("not a proposal")
     };
     let (vm, host) = (victim.meta.id, victim.host.as_ref().context("no host")?.id);
-    for record in proposal.value.iter_mut().chain([&mut proposal.record]) {
-        let holder = VoterId::Host(std::mem::replace(&mut record.host, host));
-        record
-            .voters
-            .iter_mut()
-            .filter(|it| it.id == holder)
-            .for_each(|it| it.id = VoterId::Host(host));
-        record.voters.sort_unstable();
-    }
+    let record = &mut proposal.record;
+    record.host = host;
+    record.voters.truncate(1);
+    record.voters[0].id = VoterId::Host(host);
+    record.vms.clear();
+    proposal.value = None;
     ensure!(proposal.is_valid());
     let (target, stop_mode) = (TargetState::Stopped, StopMode::Force);
     let report = HostReport {

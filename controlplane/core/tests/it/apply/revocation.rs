@@ -66,7 +66,7 @@ fn each_rejoin_outranks_the_last_even_if_the_clock_goes_back() {
     lab.now += 1_000_000;
     let first = rejoin(&mut lab, 1, 50);
     lab.now = before;
-    lab.apply(ClusterCommand::CorrectTime { to: Timestamp(before) }).unwrap();
+    lab.apply(ClusterCommand::CorrectTime { to: lab.clock() }).unwrap();
     assert!(lab.clock() < first);
     assert!(rejoin(&mut lab, 1, 51) > first);
 }
