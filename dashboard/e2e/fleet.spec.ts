@@ -63,10 +63,12 @@ test("an administrator gets a join command and a viewer does not", async ({
   admin,
   viewer,
   fleet,
+  confirmLogin,
 }) => {
   await admin.goto(`${fleet.url()}/hosts`);
   await admin.getByRole("button", { name: "Add host" }).click();
   await admin.getByRole("button", { name: "Create join command" }).click();
+  await confirmLogin(admin, fleet.password);
   await expect(admin.getByRole("dialog")).toContainText(/novacron-agent join .*novacron1\./);
   await viewer.goto(`${fleet.url()}/hosts`);
   await expect(viewer.getByRole("button", { name: "Add host" })).toBeDisabled();

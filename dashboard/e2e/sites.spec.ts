@@ -17,7 +17,7 @@ test("a host leads to its site, whose page lists its VMs", async ({ viewer: page
   }
 });
 
-test("a site is created, found, edited and deleted", async ({ admin, fleet }) => {
+test("a site is created, found, edited and deleted", async ({ admin, fleet, confirmLogin }) => {
   const field = (label: string) => admin.getByLabel(label, { exact: true });
   const click = (name: string) => admin.getByRole("button", { name, exact: true }).click();
   const dialog = admin.getByRole("dialog");
@@ -44,6 +44,7 @@ test("a site is created, found, edited and deleted", async ({ admin, fleet }) =>
   await click("Create credential");
   await field("Name").fill("manager");
   await click("Create");
+  await confirmLogin(admin, fleet.password);
   await expect(dialog).toContainText(/[0-9a-f]{4}(-[0-9a-f]{4}){7}/);
   await click("Done");
   await click("Actions for manager");

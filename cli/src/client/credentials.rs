@@ -9,6 +9,7 @@ use uuid::Uuid;
 use crate::context::Context;
 use crate::context::edit::ContextEditor;
 use crate::error::CliError;
+use crate::prompt;
 
 /// The token of a context file, which changes when a login is refreshed.
 #[derive(Debug)]
@@ -38,6 +39,10 @@ impl Credentials for ContextCredentials {
             }
         }
         context.token.clone().ok_or_else(|| not_logged_in(&context).into())
+    }
+
+    fn password(&self) -> Option<String> {
+        prompt::secret("Your password").ok()
     }
 }
 

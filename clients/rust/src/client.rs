@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use novacron_api::identity::login::ConfirmLogin;
 use novacron_api::{Page, ProblemCode};
 use novacron_protocol::{Digest, Name};
 use serde::Serialize;
@@ -33,6 +34,11 @@ pub trait Credentials: Debug + Send + Sync {
         client: &Client,
         refused: Option<&BearerToken>,
     ) -> Result<BearerToken, ClientError>;
+
+    /// Returns the user's password when a member asks for it again, or `None` to let the request fail.
+    fn password(&self) -> Option<String> {
+        None
+    }
 }
 
 impl Credentials for BearerToken {
@@ -300,9 +306,30 @@ impl Client {
         self.buffered(request, None)?.json()
     }
 
+    /// Repeats the password of the login, which may then issue credentials for some minutes.
+    pub fn confirm_login(&self, password: String) -> Result<(), ClientError> {
+        let request = ApiRequest::post_json("/auth/confirm", &ConfirmLogin { password });
+        self.with_token(|authorization| self.buffered(&request, Some(authorization))).map(drop)
+    }
+
+    /// Calls `send` with the `Authorization` header, and once more after confirming the login if a
+    /// member asks for that.
+    pub(crate) fn authenticated<T>(
+        &self,
+        send: impl Fn(&str) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        match self.with_token(&send) {
+            Err(error) if error.is(ProblemCode::PasswordRequired) => {
+                self.confirm_login(self.credentials.password().ok_or(error)?)?;
+                self.with_token(&send)
+            }
+            result => result,
+        }
+    }
+
     /// Calls `send` with the `Authorization` header. If a member refuses the token, as it does after
     /// a signing key rotation, and the credentials have another, calls `send` once more.
-    pub(crate) fn authenticated<T>(
+    fn with_token<T>(
         &self,
         send: impl Fn(&str) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {

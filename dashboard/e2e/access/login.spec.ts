@@ -7,6 +7,7 @@ import { button, send, submit } from "./steps";
 test("a login needs the changed password and the enrolled TOTP code", async ({
   page,
   fleet,
+  confirmLogin,
   errors,
 }) => {
   errors.allow(/status of 401/);
@@ -22,6 +23,10 @@ test("a login needs the changed password and the enrolled TOTP code", async ({
     "Repeat new password": changed,
   });
   await button(page, "Enable TOTP").click();
+  await send(page.getByRole("dialog"), "Continue", { "Your password": fleet.password });
+  await expect(page.getByLabel("Your password")).toHaveAttribute("aria-invalid", "true");
+  await expectAccessible(page);
+  await confirmLogin(page, changed);
   const totp = new TOTP({ secret: await page.getByRole("dialog").locator("code").innerText() });
   await expectAccessible(page);
   await submit(page, "Enable", { "Authentication code": totp.generate() });

@@ -5,7 +5,7 @@ import { button, choose, send, submit } from "./steps";
 
 test("a group's custom role reveals a secret until its binding is deleted", {
   tag: "@long",
-}, async ({ admin, logIn, fleet }) => {
+}, async ({ admin, logIn, fleet, confirmLogin }) => {
   await admin.goto("/projects");
   await button(admin, "Create project").click();
   await submit(admin, "Create", { Name: "billing", "VMs (quota)": "2" });
@@ -28,11 +28,12 @@ test("a group's custom role reveals a secret until its binding is deleted", {
 
   await admin.goto("/users");
   await button(admin, "Create user").click();
-  await submit(admin, "Create", {
+  await send(admin.getByRole("dialog"), "Create", {
     Name: "accountant",
     Password: fleet.password,
     Groups: "finance",
   });
+  await confirmLogin(admin, fleet.password);
   await choose(admin, "group finance", "Grant role");
   await admin.getByLabel("Role", { exact: true }).selectOption("revealer");
   await admin.getByLabel("Project", { exact: true }).selectOption("billing");
@@ -67,11 +68,14 @@ test("a group's custom role reveals a secret until its binding is deleted", {
 test("an API token has its scope and works until it is revoked", { tag: "@long" }, async ({
   projectUser: page,
   request,
+  fleet,
+  confirmLogin,
 }) => {
   await page.goto("/tokens");
   await button(page, "Create API token").click();
   const dialog = page.getByRole("dialog");
   await send(dialog, "Create", { Name: "deploy", "Limit to role": "viewer" });
+  await confirmLogin(page, fleet.password);
   const headers = { authorization: `Bearer ${await dialog.locator("code").innerText()}` };
   const whoami = () => request.get("/api/v1/auth/whoami", { headers });
   expect(await (await whoami()).json()).toMatchObject({ scope: { role: "viewer" } });

@@ -2,7 +2,7 @@
 
 import { expect, expectAccessible, test } from "../harness";
 
-test("a repository is created, corrected and deleted", { tag: "@long" }, async ({ admin }) => {
+test("a repository is created, corrected and deleted", { tag: "@long" }, async ({ admin, fleet, confirmLogin }) => {
   const field = (label: string) => admin.getByLabel(label, { exact: true });
   const press = (name: string) => admin.getByRole("button", { name, exact: true }).click();
   const choose = async (name: string) => {
@@ -33,6 +33,7 @@ test("a repository is created, corrected and deleted", { tag: "@long" }, async (
   await expect(row).toContainText("ready");
   await expect(row).toContainText("7 daily");
   await choose("Export key");
+  await confirmLogin(admin, fleet.password);
   await expect(admin.getByRole("dialog")).toContainText(/[0-9a-f]{64}/);
   await press("Done");
 

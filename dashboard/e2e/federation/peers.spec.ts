@@ -14,6 +14,8 @@ test("a peer is removed, added with a token and edited", { tag: "@long" }, async
   east,
   west,
   errors,
+  clusters,
+  confirmLogin,
 }) => {
   errors.allow(/status of 422/);
   for (const [page, peer] of [
@@ -28,6 +30,7 @@ test("a peer is removed, added with a token and edited", { tag: "@long" }, async
   async function createToken(name: string) {
     await send(west, "Create token");
     await send(west.getByRole("dialog"), "Create token", { Name: name });
+    if (name === "north") await confirmLogin(west, clusters.west.password);
     const token = await west.getByText("novacron-peer1.").innerText();
     await expectAccessible(west);
     await submit(west, "Done");
@@ -43,7 +46,8 @@ test("a peer is removed, added with a token and edited", { tag: "@long" }, async
   await expect(field(east, "Token")).toHaveAttribute("aria-invalid", "true");
   await expectAccessible(east);
   await field(east, "Accept migrations").check();
-  await submit(east, "Add peer", { Token: await createToken("east") });
+  await send(east.getByRole("dialog"), "Add peer", { Token: await createToken("east") });
+  await confirmLogin(east, clusters.east.password);
   await expect(row(east, "west")).toContainText(/connected.*default.*operator.*accepted/);
   await expect(west.getByRole("table", { name: "Unused tokens" })).toBeHidden();
 

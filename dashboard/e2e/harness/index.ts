@@ -14,6 +14,8 @@ interface Fixtures {
   errors: BrowserErrors;
   /** Opens a blank page with its own cookies, logged in at `member` (default: m1). */
   logIn: (user: string, member?: string, fleet?: Fleet) => Promise<Page>;
+  /** Answers the request for the password that precedes the first credential of a login. */
+  confirmLogin: (page: Page, password: string) => Promise<void>;
   /** A page of `administrator`, who may do everything. */
   admin: Page;
   /** A page of `viewer`, who may read everything except secrets. */
@@ -68,6 +70,14 @@ export const test = base.extend<Fixtures>({
     });
     await Promise.all(contexts.map((context) => context.close()));
   },
+  confirmLogin: ({ errors }, use) =>
+    use(async (page, password) => {
+      errors.allow(/status of 403/);
+      const dialog = page.getByRole("dialog", { name: "Confirm your identity" });
+      await dialog.getByLabel("Your password").fill(password);
+      await dialog.getByRole("button", { name: "Continue" }).click();
+      await expect(dialog).toBeHidden();
+    }),
   admin: async ({ logIn }, use) => use(await logIn("administrator")),
   viewer: async ({ logIn }, use) => use(await logIn("viewer")),
   projectUser: async ({ logIn }, use) => use(await logIn("shop-operator")),

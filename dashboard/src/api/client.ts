@@ -6,7 +6,7 @@ import { ApiError } from "./error";
 import { connection } from "./live/connection";
 import { watchOperation } from "./live/operations";
 import { refreshQueries } from "./live/refresh";
-import { ensureFreshLogin, loggedIn, refreshLogin } from "./login";
+import { askForPassword, ensureFreshLogin, loggedIn, refreshLogin } from "./login";
 import { takePreloaded } from "./preloaded";
 import type { paths } from "./schema";
 
@@ -49,10 +49,19 @@ async function read(request: Request): Promise<Response> {
   return local;
 }
 
+/** Repeats a request that issues a credential, once the user has entered their password again. */
+async function sendConfirmed(request: Request): Promise<Response> {
+  const response = await apiFetch(request.clone());
+  if (response.status !== 403 || (await ApiError.from(response)).code !== "password-required")
+    return response;
+  if (await askForPassword()) return apiFetch(request);
+  throw new ApiError(403, { code: "password-required", detail: "this needs your password" });
+}
+
 async function write(request: Request): Promise<Response> {
   if (!request.headers.has("Idempotency-Key"))
     request.headers.set("Idempotency-Key", crypto.randomUUID());
-  const response = await apiFetch(request);
+  const response = await sendConfirmed(request);
   const { pathname, searchParams } = new URL(request.url);
   const changesState =
     searchParams.get("dry_run") !== "true" && !/^\/api\/v1\/(blobs|auth|metrics)\//.test(pathname);

@@ -15,13 +15,31 @@ const storedExpiry = () => localStorage.getItem(EXPIRY_KEY);
 /** Whether this browser is believed to have a login. */
 export const loggedIn = createStore(false);
 
+/** Set while a request waits for the password. Call it with whether the login is now confirmed. */
+export const passwordPrompt = createStore<((isConfirmed: boolean) => void) | undefined>(undefined);
+
+/** Asks for the password again, and tells whether the user has confirmed the login. */
+export function askForPassword(): Promise<boolean> {
+  return new Promise((resolve) => {
+    const earlier = passwordPrompt.get();
+    passwordPrompt.set((isConfirmed) => {
+      passwordPrompt.set(undefined);
+      earlier?.(isConfirmed);
+      resolve(isConfirmed);
+    });
+  });
+}
+
 /** Reads the login state now, and again when another tab logs in or out. */
 export function followLogin() {
   const read = () => loggedIn.set(storedExpiry() !== null);
   read();
   addEventListener("storage", read);
   // The next user must not see the previous user's data.
-  loggedIn.subscribe(() => queryClient.clear());
+  loggedIn.subscribe(() => {
+    queryClient.clear();
+    passwordPrompt.get()?.(false);
+  });
 }
 
 function storeExpiry(expiresInS: number) {

@@ -2,14 +2,16 @@
 
 import { useEffect, useMemo } from "react";
 import { Navigate, Outlet, useLocation } from "react-router";
-import { forgetLogin, loggedIn, SessionContext, useApi, useList } from "~/api";
+import { forgetLogin, loggedIn, passwordPrompt, SessionContext, useApi, useList } from "~/api";
 import { followEvents } from "~/api/live/stream";
 import { paths } from "~/lib/paths";
 import { Button, EmptyState, Spinner } from "~/ui";
+import { ConfirmLoginDialog } from "./ConfirmLoginDialog";
 import { useProjectSelection } from "./project-selection";
 
 function Session() {
   useEffect(followEvents, []);
+  const onConfirmed = passwordPrompt.useValue();
   const who = useApi("/api/v1/auth/whoami");
   const projects = useList(
     "/api/v1/projects",
@@ -31,6 +33,7 @@ function Session() {
     return (
       <SessionContext value={session}>
         <Outlet />
+        {onConfirmed && <ConfirmLoginDialog onDone={onConfirmed} />}
       </SessionContext>
     );
   if (!who.error) return <Spinner />;

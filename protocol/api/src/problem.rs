@@ -91,6 +91,8 @@ codes! {
     /// The password is correct, and the login must be repeated with a TOTP code.
     TotpRequired = "totp-required", 401, "A TOTP code is needed";
     Forbidden = "forbidden", 403, "The user's role does not allow this";
+    /// The request must be repeated after `POST /auth/confirm`.
+    PasswordRequired = "password-required", 403, "The password is needed again";
     NotFound = "not-found", 404, "The resource does not exist";
     NoSuchRoute = "no-such-route", 404, "The API has no such path";
     MethodNotAllowed = "method-not-allowed", 405, "The path does not support this method";

@@ -21,6 +21,8 @@ pub(crate) enum AuthCommand {
     Whoami,
     /// Check whether you have a permission, or list your permissions
     CanI(access::CanIArgs),
+    /// Enter your password again, so that commands that issue credentials do not ask for it
+    Confirm,
     /// List active logins
     Logins(UserFilter),
     /// End a login, and close its consoles and event streams
@@ -66,6 +68,10 @@ pub(crate) fn run(invocation: &Invocation, command: AuthCommand) -> CliResult {
             invocation.output.print(&who.value, describe(invocation, &who.view))
         }
         AuthCommand::CanI(args) => access::can_i(invocation, &args),
+        AuthCommand::Confirm => {
+            client.confirm_login(prompt::secret("Your password")?)?;
+            done("the login is confirmed")
+        }
         AuthCommand::Logins(filter) => {
             let logins = client.list::<LoginView>(&format!("/logins{}", filter.query()))?;
             invocation.output.show(&logins.value, || Ok(list(invocation, &logins.view)))

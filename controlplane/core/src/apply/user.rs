@@ -1,7 +1,7 @@
 //! Rules for users, their passwords and their second factors.
 
 use novacron_protocol::identity::secret::Sealed;
-use novacron_protocol::{ObjectId, UserId};
+use novacron_protocol::{ObjectId, Timestamp, UserId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -47,10 +47,13 @@ impl Transaction<'_> {
         &mut self,
         new: &Manifest<UserSpec>,
         credential: &FirstCredential,
+        expires_at: Option<Timestamp>,
     ) -> ApplyResult {
         let outcome = UserSpec::create(self, new)?;
         match credential {
-            FirstCredential::ApiToken(secret) => self.put_initial_token(new.id, *secret),
+            FirstCredential::ApiToken(secret) => {
+                self.put_initial_token(new.id, *secret, expires_at)
+            }
             FirstCredential::Password(hash) => {
                 self.modify::<UserSpec, _>(new.id, |_, it| it.password = Some(hash.clone()));
             }
@@ -68,7 +71,7 @@ impl Transaction<'_> {
             self.delete_user(&old);
         }
         let manifest = Manifest::new(*id, name.clone(), UserSpec::local(Some(Role::Admin)));
-        self.create_user(&manifest, &FirstCredential::ApiToken(*secret))
+        self.create_user(&manifest, &FirstCredential::ApiToken(*secret), None)
     }
 
     fn delete_user(&mut self, user: &User) -> Outcome {

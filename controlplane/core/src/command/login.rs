@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::version::Version;
-use novacron_protocol::{Digest, Name, ObjectId, UserId};
+use novacron_protocol::{Digest, Name, ObjectId, Timestamp, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::identity::access::Credential;
@@ -21,6 +21,9 @@ pub enum LoginCommand {
     CreateUser {
         user: Box<Manifest<UserSpec>>,
         credential: FirstCredential,
+        /// When the credential expires, if it is an API token.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expires_at: Option<Timestamp>,
     },
     /// Creates an administrator. Deletes any user of the same name, with all their credentials.
     RecoverAdmin(NewUser),
@@ -77,6 +80,11 @@ pub enum LoginCommand {
         refresh: RefreshDigests,
         address: Option<IpAddr>,
     },
+    /// Records that the user of a login has repeated their password.
+    Confirm {
+        login: ObjectId,
+        revision: u64,
+    },
 }
 
 impl LoginCommand {
@@ -93,6 +101,7 @@ impl LoginCommand {
             | Self::CreateKey(_)
             | Self::CreateCode { .. }
             | Self::RedeemCode { .. }
+            | Self::Confirm { .. }
             | Self::RotateKey { .. } => Version::FIRST,
         }
     }

@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod api_token;
 pub(super) mod audit;
+pub(super) mod issuer;
 pub(super) mod key;
 pub(super) mod login;
 pub(super) mod oidc;

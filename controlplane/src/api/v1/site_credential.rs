@@ -6,7 +6,7 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::Manifest;
 use novacron_controlplane_core::resources::site_credential::{SiteCredential, SiteCredentialSpec};
 use novacron_protocol::ObjectId;
-use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::site::DEFAULT_SITE;
 
 use super::view;
@@ -16,6 +16,7 @@ use crate::api::crud::{self, ApiKind};
 use crate::api::http::{ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
+use crate::api::v1::identity::issuer::{require_confirmed, require_permanent};
 use crate::random;
 
 pub(super) fn group() -> RouteGroup {
@@ -46,6 +47,14 @@ async fn create(
     Json(body): Json<ResourceManifest<SiteCredentialInput>>,
 ) -> ApiResult {
     let dry_run = ctx.params.flag("dry_run")?;
+    // The credential starts, stops and opens the consoles of every project's VMs.
+    for verb in [Verb::Write, Verb::Connect] {
+        ctx.caller.require(&ctx.api.cluster.state(), verb, AccessKind::Vms, None)?;
+    }
+    require_permanent(&ctx, "create a site credential")?;
+    if !dry_run {
+        require_confirmed(&ctx, "create a site credential").await?;
+    }
     let (id, secret) = (ObjectId::from_uuid(ctx.new_id()), random::site_secret());
     let spec = SiteCredentialSpec { site: body.spec.site, secret: secret.digest() };
     let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };

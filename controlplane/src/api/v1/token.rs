@@ -8,11 +8,12 @@ use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::resources::token::{Token, TokenSpec};
 use novacron_controlplane_core::{Outcome, State};
-use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::site::SITE_LABEL;
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::{DialAddress, TokenId};
 
+use super::identity::issuer::{limited_expiry, require_confirmed};
 use super::view;
 use crate::api::context::Api;
 use crate::api::crud::handlers::secret_already_returned;
@@ -52,14 +53,22 @@ impl ApiKind for TokenSpec {
 }
 
 /// Create a join token. The secret is returned only once.
+///
+/// It expires no later than the API token that makes this request, if any. A token for a member
+/// also needs the permission `reveal keys`.
 #[utoipa::path(post, path = "/api/v1/tokens",
     request_body = CreateToken,
     responses((status = 201, description = "The token", body = TokenCreated)))]
 async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiResult {
     check(&request)?;
     let CreateToken { role, ttl_ms, uses, host, replaces, site, host_labels, projects } = request;
+    if role == JoinRole::Member {
+        // A member receives the CA key and the whole state.
+        ctx.caller.require(&ctx.api.cluster.state(), Verb::Reveal, AccessKind::Keys, None)?;
+    }
+    require_confirmed(&ctx, "create a join token").await?;
     let (id, secret) = (TokenId::from_uuid(ctx.new_id()), random::secret());
-    let expires_at = ctx.api.clock.timestamp() + ttl_ms;
+    let expires_at = limited_expiry(&ctx, ttl_ms);
     let spec = TokenSpec {
         role,
         secret: secret.digest(),

@@ -27,6 +27,14 @@ pub struct PasswordLogin {
     pub device: Option<String>,
 }
 
+/// Request body of `POST /auth/confirm`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ConfirmLogin {
+    #[schema(max_length = 256)]
+    pub password: String,
+}
+
 /// Request body of `POST /auth/refresh`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -127,5 +135,5 @@ pub struct ConfirmTotp {
     pub code: String,
 }
 
-redacted_debug!(LoginCode, RedeemCode);
+redacted_debug!(ConfirmLogin, LoginCode, RedeemCode);
 redacted_debug!(PasswordLogin, RefreshRequest, TokenPair, SetPassword, TotpEnrolment, ConfirmTotp);

@@ -79,7 +79,9 @@ fn login_ends_the_login_that_it_replaces() -> Result<()> {
         cli.run_with("login ann", "the first password")?;
         // A refused attempt leaves the current login valid.
         assert!(cli.run_with("login ann", "the wrong password").is_err());
-        let created = cli.run("api-token create script")?;
+        cli.assert_fails("api-token create script", "enter your password again");
+        assert!(cli.run_with("api-token create script", "the wrong password").is_err());
+        let created = cli.run_with("api-token create script", "the first password")?;
         cli.run_with("login --api-token", created["token"].as_str().unwrap())?;
         assert_eq!(cli.run("auth logins")?, json!([]));
         Ok(())
@@ -122,6 +124,7 @@ fn password_login_is_saved_refreshed_and_ended() -> Result<()> {
         assert_eq!(cli.run("auth logins")?[0]["current"], true);
         assert_ne!(fs::read_to_string(cli.context_file())?, before, "the tokens were refreshed");
 
+        cli.run_with("auth confirm", "the first password")?;
         let created = cli.run("api-token create script --project default --ttl 1d")?;
         cli.run_with("auth password", "the first password\nthe second password")?;
         cli.run("logout")?;

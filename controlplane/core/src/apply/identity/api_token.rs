@@ -2,7 +2,7 @@
 
 use novacron_protocol::identity::access::TokenScope;
 use novacron_protocol::limits::API_TOKENS_PER_USER_MAX;
-use novacron_protocol::{Digest, ObjectId, UserId};
+use novacron_protocol::{Digest, ObjectId, Timestamp, UserId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -71,10 +71,14 @@ impl Lifecycle for ApiTokenSpec {
 
 impl Transaction<'_> {
     /// Stores the first API token of a new user.
-    pub(crate) fn put_initial_token(&mut self, user: UserId, secret: Digest) {
+    pub(crate) fn put_initial_token(
+        &mut self,
+        user: UserId,
+        secret: Digest,
+        expires_at: Option<Timestamp>,
+    ) {
         let name = "initial".parse().expect("the name is valid");
-        let spec =
-            ApiTokenSpec { user, name, secret, scope: TokenScope::default(), expires_at: None };
+        let spec = ApiTokenSpec { user, name, secret, scope: TokenScope::default(), expires_at };
         let id = ObjectId::from_uuid(user.as_uuid());
         self.put(self.new_object(Manifest::unnamed(id, spec)));
     }

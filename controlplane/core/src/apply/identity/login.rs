@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use novacron_protocol::limits::LOGINS_PER_USER_MAX;
-use novacron_protocol::{Digest, Name, ObjectId, UserId};
+use novacron_protocol::{Digest, Name, ObjectId, Timestamp, UserId};
 
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
@@ -13,7 +13,7 @@ use crate::resources::event::EventKind;
 use crate::resources::identity::access::Credential;
 use crate::resources::identity::login::{
     ACCESS_TOKEN_TTL, AccessTokenKey, CODE_LOGIN_TTL, LOGIN_CODE_TTL, Login, LoginSpec,
-    LoginStatus, OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
+    OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
 };
 use crate::resources::user::{User, UserKind, UserSpec};
 use crate::resources::{ResourceId, ResourceKind};
@@ -47,7 +47,9 @@ impl Transaction<'_> {
             self.check_sealed(sealed)?;
         }
         match command {
-            C::CreateUser { user, credential } => self.create_user(user, credential),
+            C::CreateUser { user, credential, expires_at } => {
+                self.create_user(user, credential, *expires_at)
+            }
             C::RecoverAdmin(admin) => self.replace_admin(admin),
             C::SetPassword { user, revision, hash, keep } => {
                 self.set_password(*user, *revision, hash, *keep)
@@ -63,6 +65,7 @@ impl Transaction<'_> {
             C::RedeemCode { login, code, refresh, address } => {
                 self.redeem_code(*login, code, *refresh, *address)
             }
+            C::Confirm { login, revision } => self.confirm_login(*login, *revision),
             C::CreateKey(key) => {
                 self.access_token_keys.current.get_or_insert_with(|| key.clone());
                 Ok(Outcome::Done)
@@ -102,7 +105,23 @@ impl Transaction<'_> {
             parent: None,
             is_unused_code: false,
         };
-        self.create(&Manifest::unnamed(id, spec), message)
+        let outcome = self.create(&Manifest::unnamed(id, spec), message)?;
+        // An OIDC user has no password to repeat.
+        if matches!(new.proof, LoginProof::Oidc { .. }) {
+            self.set_confirmed(id, Some(self.clock));
+        }
+        Ok(outcome)
+    }
+
+    fn confirm_login(&mut self, id: ObjectId, revision: u64) -> ApplyResult {
+        let user = self.resources.logins.require(id)?.spec.user;
+        check_enabled(self.local_user(user, Some(revision))?)?;
+        self.set_confirmed(id, Some(self.clock));
+        Ok(Outcome::Stored(ResourceId::Login(id)))
+    }
+
+    fn set_confirmed(&mut self, id: ObjectId, at: Option<Timestamp>) {
+        self.modify::<LoginSpec, _>(id, |_, status| status.confirmed_at = at);
     }
 
     fn create_code(
@@ -113,11 +132,19 @@ impl Transaction<'_> {
     ) -> ApplyResult {
         let now = self.clock;
         let creator = self.principal(parent, now).map_err(|error| conflict!("{error}"))?;
-        if let Credential::Login(login) = parent
-            && self.resources.logins.require(login)?.spec.parent.is_some()
-        {
-            return Err(conflict!("a login that began with a code cannot create another code"));
-        }
+        let confirmed_at = match parent {
+            Credential::Login(login) => {
+                let login = self.resources.logins.require(login)?;
+                if login.spec.parent.is_some() {
+                    return Err(conflict!(
+                        "a login that began with a code cannot create another code"
+                    ));
+                }
+                // Otherwise a stolen login could confirm itself by way of a code.
+                login.status.confirmed_at
+            }
+            Credential::ApiToken(_) | Credential::Peer(_) => Some(now),
+        };
         let (user, name) = (creator.user, creator.name);
         let (active, mut removed): (Vec<&Login>, Vec<&Login>) = self
             .logins_of(user)
@@ -139,7 +166,10 @@ impl Transaction<'_> {
             parent: Some(parent),
             is_unused_code: true,
         };
-        self.create(&Manifest::unnamed(id, spec), format!("user {name} created a login code"))
+        let outcome =
+            self.create(&Manifest::unnamed(id, spec), format!("user {name} created a login code"))?;
+        self.set_confirmed(id, confirmed_at);
+        Ok(outcome)
     }
 
     fn redeem_code(
@@ -231,7 +261,7 @@ impl Transaction<'_> {
         }
         self.modify::<LoginSpec, _>(id, |spec, status| {
             spec.refresh.single_use = next;
-            *status = LoginStatus { refreshed_at: Some(now), attempt };
+            (status.refreshed_at, status.attempt) = (Some(now), attempt);
         });
         Ok(Outcome::Stored(ResourceId::Login(id)))
     }

@@ -21,6 +21,8 @@ pub const OIDC_LOGIN_TTL: Millis = Millis(12 * 3600 * 1000);
 pub const LOGIN_CODE_TTL: Millis = Millis(10 * 60 * 1000);
 /// Longest lifetime of a login that began with a code.
 pub const CODE_LOGIN_TTL: Millis = Millis(12 * 3600 * 1000);
+/// Time for which a login may issue credentials after its user has proved their identity.
+pub const CONFIRMATION_TTL: Millis = Millis(15 * 60 * 1000);
 
 /// A stored login. Deleting it revokes its access and refresh tokens.
 pub type Login = Object<LoginSpec>;
@@ -50,12 +52,22 @@ pub struct RefreshDigests {
     pub single_use: Digest,
 }
 
-/// The latest refresh of a login.
+/// The latest refresh and confirmation of a login.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoginStatus {
     pub refreshed_at: Option<Timestamp>,
     /// Hash of that request's token and idempotency key, which identifies its retries.
     pub attempt: Option<Digest>,
+    /// When the user last repeated their password, or started the login without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed_at: Option<Timestamp>,
+}
+
+impl LoginStatus {
+    /// Whether the login may issue credentials at time `now`.
+    pub fn is_confirmed(&self, now: Timestamp) -> bool {
+        self.confirmed_at.is_some_and(|at| now < at + CONFIRMATION_TTL)
+    }
 }
 
 impl Spec for LoginSpec {

@@ -5,8 +5,8 @@ use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::api_token::ApiTokenSpec;
 use novacron_controlplane_core::resources::identity::login::{
-    ACCESS_TOKEN_TTL, AccessTokenKey, LOGIN_CODE_TTL, OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL,
-    RefreshDigests,
+    ACCESS_TOKEN_TTL, AccessTokenKey, CONFIRMATION_TTL, LOGIN_CODE_TTL, LoginSpec, OIDC_LOGIN_TTL,
+    PASSWORD_LOGIN_TTL, RefreshDigests,
 };
 use novacron_controlplane_core::state::credentials::CredentialError;
 use novacron_controlplane_core::{Command, Envelope, RejectionCode};
@@ -166,4 +166,38 @@ fn login_codes_expire_work_once_and_displace_only_each_other() {
     let late = lab.clock() + LOGIN_CODE_TTL;
     assert!(lab.apply_envelope(Envelope::system(late, redeem(148).into())).is_err());
     assert!(lab.state.principal(Credential::Login(object(149)), late).is_ok());
+}
+
+fn is_confirmed(lab: &Fixture, n: u128, after: Millis) -> bool {
+    let login = lab.state.store::<LoginSpec>().require(object(n)).unwrap();
+    login.status.is_confirmed(lab.clock() + after)
+}
+
+#[test]
+fn confirmation_expires_survives_a_refresh_and_is_not_gained_by_a_code() {
+    let mut lab = Fixture::new();
+    start(&mut lab, 1, admin(), PASSWORD).unwrap();
+    let code_of = |n, parent| LoginCommand::CreateCode { login: object(n), parent, code: FIRST };
+    lab.apply(code_of(2, Credential::Login(object(1)))).unwrap();
+    lab.apply(code_of(3, Credential::ApiToken(object(8)))).unwrap();
+    let confirm = |revision| LoginCommand::Confirm { login: object(1), revision };
+    assert_eq!(code(lab.apply(confirm(1))), RejectionCode::Conflict);
+    assert_eq!([1, 2, 3].map(|n| is_confirmed(&lab, n, Millis(0))), [false, false, true]);
+
+    lab.apply(confirm(0)).unwrap();
+    lab.apply(refresh(FIRST, None)).unwrap();
+    lab.apply(code_of(4, Credential::Login(object(1)))).unwrap();
+    assert_eq!([1, 2, 4].map(|n| is_confirmed(&lab, n, Millis(0))), [true, false, true]);
+    assert_eq!([1, 3, 4].map(|n| is_confirmed(&lab, n, CONFIRMATION_TTL)), [false; 3]);
+}
+
+#[test]
+fn oidc_login_is_confirmed_only_at_its_start() {
+    let mut lab = Fixture::new();
+    let (issuer, subject) = ("https://id.example".to_owned(), "42".to_owned());
+    let proof = LoginProof::Oidc { issuer, subject, name: name("ann"), groups: Vec::new() };
+    start(&mut lab, 1, UserId::from_uuid(id(100)), proof).unwrap();
+    assert!(is_confirmed(&lab, 1, Millis(0)) && !is_confirmed(&lab, 1, CONFIRMATION_TTL));
+    let confirm = LoginCommand::Confirm { login: object(1), revision: 0 };
+    assert_eq!(code(lab.apply(confirm)), RejectionCode::Conflict);
 }

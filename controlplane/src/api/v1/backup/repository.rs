@@ -31,6 +31,7 @@ use crate::api::http::problem::unexpected_outcome;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::{RouteGroup, routes};
+use crate::api::v1::identity::issuer::require_confirmed;
 use crate::api::v1::view;
 use crate::api::{diff, find};
 use crate::secrets::SealPurpose;
@@ -166,6 +167,7 @@ async fn preview_prune(mut ctx: RequestContext) -> ApiResult {
 #[utoipa::path(post, path = "/api/v1/repositories/{repository}/key",
     responses((status = 200, description = "The key", body = RepositoryKeyView)))]
 async fn export_key(ctx: RequestContext) -> ApiResult {
+    require_confirmed(&ctx, "export a repository's key").await?;
     let read = ctx.read_latest().await?;
     let access = ctx.api.keyring.repository_access(ctx.find(&read.state)?).await?;
     let change = ctx.change(RepositoryCommand::ExportKey { repository: access.id }).await?;

@@ -11,6 +11,7 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use crate::api::auth::revocation::{revocable_body, revoked};
 use crate::api::http::ApiError;
 use crate::api::request::RequestContext;
+use crate::api::v1::identity::issuer::require_confirmed;
 use crate::backup::CreateBackupError;
 
 /// Back up the control plane.
@@ -27,6 +28,7 @@ pub(crate) async fn backup(mut ctx: RequestContext) -> Result<Response, ApiError
         true => ImageInclusion::LeftOut,
         false => ImageInclusion::Included,
     };
+    require_confirmed(&ctx, "download a backup of the cluster").await?;
     ctx.change(ClusterCommand::RecordBackup).await?;
     let mut chunks = ctx.api.backups.begin(images, |_| [].into()).await?;
     let archive = stream::poll_fn(move |context| chunks.poll_recv(context));

@@ -11,6 +11,7 @@ use novacron_protocol::limits::TEXT_LEN_MAX;
 
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
+use crate::api::v1::identity::issuer::require_confirmed;
 
 /// Show whether the cluster is in recovery mode, and how its hosts differ from the restored backup.
 #[utoipa::path(get, path = "/api/v1/cluster/recovery",
@@ -45,6 +46,7 @@ pub(super) async fn set_recovery_key(
     Json(request): Json<SetRecoveryKey>,
 ) -> ApiResult {
     ctx.caller.require(&ctx.api.cluster.state(), Verb::Write, AccessKind::Repositories, None)?;
+    require_confirmed(&ctx, "set the recovery key").await?;
     let public_key = request.public_key;
     if public_key.len() > TEXT_LEN_MAX || !BackupKey::is_public(&public_key) {
         return Err(ApiError::invalid(

@@ -31,6 +31,7 @@ use crate::api::http::problem::FINALIZE_HINT;
 use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 use crate::api::routes::RouteGroup;
+use crate::api::v1::identity::issuer::{limited_expiry, require_confirmed};
 use crate::api::v1::view;
 use crate::random;
 
@@ -146,8 +147,11 @@ async fn create_token(
     let cluster = own_cluster(&ctx.read_latest().await?.state)?;
     let grant = PeerClusterSpec { projects, role, accept_migrations };
     PeerClusterSpec::authorize(&ctx, None, &grant)?;
+    if !dry_run {
+        require_confirmed(&ctx, "create a peer token").await?;
+    }
     let (id, secret) = (TokenId::from_uuid(ctx.new_id()), random::secret());
-    let expires_at = ctx.api.clock.timestamp() + ttl_ms;
+    let expires_at = limited_expiry(&ctx, ttl_ms);
     let spec = PeerTokenSpec { grant, secret: secret.digest(), expires_at };
     let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
     let change = ctx.submit(Command::create(manifest), dry_run).await;
@@ -178,6 +182,9 @@ async fn add(mut ctx: RequestContext, Json(body): Json<ResourceManifest<AddPeer>
     let own = own_cluster(&state)?;
     let spec = PeerClusterSpec { projects, role, accept_migrations };
     PeerClusterSpec::authorize(&ctx, None, &spec)?;
+    if !dry_run {
+        require_confirmed(&ctx, "add a peer").await?;
+    }
     let manifest =
         Manifest { labels: body.labels, ..Manifest::new(token.cluster, body.name, spec) };
     let links = &ctx.api.federation.links;

@@ -10,6 +10,7 @@ use novacron_controlplane_core::{Command, Outcome, State};
 use novacron_protocol::identity::access::Verb;
 use novacron_protocol::{Name, ObjectId};
 
+use super::issuer::require_confirmed;
 use super::owner::{OwnerQuery, find_owner, may_revoke};
 use crate::api::auth::bearer::BearerToken;
 use crate::api::crud::handlers::secret_already_returned;
@@ -79,12 +80,12 @@ async fn create(ctx: RequestContext, Json(body): Json<CreateApiToken>) -> ApiRes
     }
     let expires_at = ttl_ms.map(|ttl| ctx.api.clock.timestamp() + ttl);
     if let Some(limit) = principal.token_expires_at
-        && user == principal.user
         && expires_at.is_none_or(|at| at > limit)
     {
-        let detail = "an API token cannot create a token of the same user that expires later";
+        let detail = "an API token cannot create a token that expires later than itself";
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
     }
+    require_confirmed(&ctx, "create an API token").await?;
     let token = BearerToken::generate(ctx.new_id());
     let spec = ApiTokenSpec { user, name, secret: token.secret.digest(), scope, expires_at };
     let change = ctx.change(Command::create(Manifest::unnamed(token.id, spec))).await?;

@@ -10,7 +10,8 @@ use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use novacron_api::identity::login::{
-    LoginCode, LoginView, PasswordLogin, RedeemCode, RefreshRequest, TokenPair, WhoAmI,
+    ConfirmLogin, LoginCode, LoginView, PasswordLogin, RedeemCode, RefreshRequest, TokenPair,
+    WhoAmI,
 };
 use novacron_api::{Page, ProblemCode};
 use novacron_controlplane_core::command::{LoginCommand, LoginProof, NewLogin};
@@ -48,7 +49,7 @@ use crate::secrets::SealPurpose;
 pub(crate) fn auth_group() -> RouteGroup {
     RouteGroup::authenticated("auth")
         .with(routes![log_in, refresh, redeem_code].map(Route::public))
-        .with(routes![log_out, whoami, create_code])
+        .with(routes![confirm, log_out, whoami, create_code])
         .with(routes![rotate_key].map(|route| route.needs(Verb::Write, AccessKind::Keys)))
 }
 
@@ -325,6 +326,32 @@ async fn redeem_code(
         .await?;
     api.logins.count_success(LoginMethod::Code);
     Ok(respond(tokens, true))
+}
+
+/// Confirm a login by repeating the password.
+///
+/// For the next 15 minutes, the login may issue credentials and export keys. Without a confirmation,
+/// those requests fail with the error code `password-required`.
+#[utoipa::path(post, path = "/api/v1/auth/confirm", operation_id = "confirm_login",
+    request_body(content = ConfirmLogin, example = json!({ "password": "a long passphrase" })),
+    responses((status = 204, description = "The login is confirmed")))]
+async fn confirm(ctx: RequestContext, Json(body): Json<ConfirmLogin>) -> ApiResult {
+    let Credential::Login(login) = ctx.caller.principal.credential else {
+        let detail = "the request uses an API token, which needs no confirmation";
+        return Err(ApiError::new(ProblemCode::Conflict, detail));
+    };
+    let state = ctx.read_latest().await?.state;
+    let user = state.store::<UserSpec>().require(ctx.caller.user)?;
+    let ticket = ctx.api.limits.admit_credential_change(user.meta.id)?;
+    if !password::verify(&ctx.api.keyring, ticket, Some(user), body.password).await? {
+        let error =
+            ApiError::new(ProblemCode::Forbidden, "cannot confirm the login: wrong password");
+        return Err(error.on("/password", "is wrong"));
+    }
+    let command = LoginCommand::Confirm { login, revision: user.status.revision };
+    // A repeated confirmation is harmless, and without a key no hash of the password is stored.
+    let change = ctx.change_with_key(command.into(), None).await?;
+    Ok(ApiResponse::empty().after(&change.state))
 }
 
 /// End the login that makes this request.

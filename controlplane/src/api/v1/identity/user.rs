@@ -17,6 +17,7 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use super::issuer::{require_confirmed, require_permanent};
 use super::owner::{find_owner, require_unscoped};
 use crate::api::auth::bearer::BearerToken;
 use crate::api::auth::password;
@@ -92,7 +93,8 @@ impl Updatable for UserSpec {
 
 /// Create a user or service account.
 ///
-/// Unless the request has a password, the response contains the user's first API token.
+/// Unless the request has a password, the response contains the user's first API token. It expires
+/// with the API token that makes this request, if any.
 #[utoipa::path(post, path = "/api/v1/users",
     request_body(content = CreateUser,
         example = json!({ "name": "example", "spec": { "role": "viewer" } })),
@@ -106,7 +108,11 @@ async fn create(mut ctx: RequestContext, Json(body): Json<CreateUser>) -> ApiRes
     let (id, spec) = (UserId::from_uuid(ctx.new_id()), new_spec(&body)?);
     let state = ctx.read_latest().await?.state;
     ctx.caller.require_user_rights(&state, id, &spec)?;
+    if !dry_run {
+        require_confirmed(&ctx, "create a user").await?;
+    }
     let (credential, token) = if let Some(text) = body.password {
+        require_permanent(&ctx, "create a user with a password")?;
         let ticket = ctx.api.limits.hash_ticket(ctx.caller.user);
         (FirstCredential::Password(password::hash(&ctx.api.keyring, ticket, id, text).await?), None)
     } else {
@@ -114,7 +120,9 @@ async fn create(mut ctx: RequestContext, Json(body): Json<CreateUser>) -> ApiRes
         (FirstCredential::ApiToken(token.secret.digest()), Some(token.to_string()))
     };
     let user = Box::new(Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) });
-    let change = ctx.submit(LoginCommand::CreateUser { user, credential }, dry_run).await?;
+    let expires_at = ctx.caller.principal.token_expires_at;
+    let change =
+        ctx.submit(LoginCommand::CreateUser { user, credential, expires_at }, dry_run).await?;
     let Outcome::Stored(ResourceId::User(stored)) = change.outcome else {
         return Err(unexpected_outcome(&change.outcome));
     };
@@ -177,11 +185,7 @@ fn find_managed<'a>(ctx: &mut RequestContext, state: &'a State) -> Result<&'a Us
 /// Returns the user in the request's path, if the caller may change their password and TOTP.
 fn find_password_owner<'a>(ctx: &RequestContext, state: &'a State) -> Result<&'a User, ApiError> {
     let user = find_owner(ctx, state, Some(&ctx.target), Verb::Write)?;
-    let principal = &ctx.caller.principal;
-    if user.meta.id == principal.user && principal.token_expires_at.is_some() {
-        let detail = "an API token that expires cannot change its user's password or TOTP";
-        return Err(ApiError::new(ProblemCode::Forbidden, detail));
-    }
+    require_permanent(ctx, "change a password or TOTP")?;
     Ok(user)
 }
 
@@ -206,6 +210,8 @@ async fn set_password(ctx: RequestContext, Json(body): Json<SetPassword>) -> Api
             let detail = "cannot change the password: the current password is missing or wrong";
             return Err(ApiError::new(ProblemCode::Forbidden, detail));
         }
+    } else {
+        require_confirmed(&ctx, "set a password").await?;
     }
     let (user, revision) = (user.meta.id, user.status.revision);
     let ticket = api.limits.hash_ticket(ctx.caller.user);
@@ -228,6 +234,7 @@ async fn begin_totp(mut ctx: RequestContext) -> ApiResult {
     ctx.caller.request = None;
     let state = ctx.read_latest().await?.state;
     let user = find_password_owner(&ctx, &state)?;
+    require_confirmed(&ctx, "enable TOTP").await?;
     let cluster = state.cluster().map_or("", |cluster| cluster.name.as_str());
     let (user, account) = (user.meta.id, format!("{}@{cluster}", user.meta.name));
     let (seed, enrolment) = password::generate_totp(&ctx.api.keyring, user, account).await?;
@@ -283,7 +290,9 @@ async fn disable_totp(
 ) -> ApiResult {
     let state = ctx.read_latest().await?.state;
     let user = find_password_owner(&ctx, &state)?;
-    if user.meta.id == ctx.caller.user && !may_disable_own_totp(&ctx.api, user, body).await? {
+    if user.meta.id != ctx.caller.user {
+        require_confirmed(&ctx, "disable TOTP").await?;
+    } else if !may_disable_own_totp(&ctx.api, user, body).await? {
         let detail = "cannot disable TOTP: the password or code is missing, wrong or already used";
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
     }

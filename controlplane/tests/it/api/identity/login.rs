@@ -317,6 +317,86 @@ fn api_token_cannot_escape_its_scope_or_expiry() {
     assert!(last.problem().detail.contains("last admin"));
 }
 
+/// The requests whose results would outlast a stolen login of `ann`.
+fn lasting_requests() -> Vec<(&'static str, &'static str, Value)> {
+    let peer = json!({ "name": "west", "spec": { "projects": ["default"], "role": "viewer" } });
+    vec![
+        ("POST", "/api-tokens", json!({ "name": "script" })),
+        ("POST", "/api-tokens", json!({ "name": "script", "user": "admin" })),
+        ("POST", "/users", json!({ "name": "bob", "spec": {} })),
+        ("PUT", "/users/admin/password", json!({ "password": PASSWORD })),
+        ("POST", "/users/ann/totp", json!({})),
+        ("POST", "/users/admin/totp/disable", json!({})),
+        ("POST", "/tokens", json!({ "role": "host" })),
+        ("POST", "/peer-tokens", peer),
+        ("POST", "/site-credentials", json!({ "name": "shop", "spec": { "site": "default" } })),
+    ]
+}
+
+#[test]
+fn login_issues_credentials_only_after_the_password_is_repeated() {
+    let member = with_ann();
+    set_ann(&member, &json!({ "role": "admin" }));
+    let (own, stolen) = (log_in(&member).access_token, log_in(&member).access_token);
+    let send = |token: &str, method: &str, path: &str, body: Value| {
+        member.request(method, path).bearer(token).send(Some(body))
+    };
+    send(&stolen, "POST", "/auth/confirm", json!({ "password": "a guess" })).expect(403);
+    wait_for_denial(&member, "/auth/confirm");
+    send(&own, "POST", "/auth/confirm", json!({ "password": PASSWORD })).expect(204);
+    let exports = [
+        ("POST", "/cluster/backup", json!({})),
+        ("POST", "/repositories/vault/key", json!({})),
+        ("PUT", "/cluster/recovery/key", json!({ "public_key": "age1" })),
+    ];
+    for (method, path, body) in lasting_requests().into_iter().chain(exports) {
+        assert_eq!(send(&stolen, method, path, body).problem().code, "password-required", "{path}");
+    }
+    for (method, path, body) in lasting_requests() {
+        let response = send(&own, method, path, body);
+        assert!(response.status < 300, "{path}: {}", response.json);
+    }
+    let guess = || send(&stolen, "POST", "/auth/confirm", json!({ "password": "a guess" }));
+    assert!((0..50).any(|_| guess().status == 429));
+}
+
+#[test]
+fn nothing_that_an_expiring_token_issues_outlives_it() {
+    let member = with_ann();
+    let created = member.post("/api-tokens", json!({ "name": "brief", "ttl_ms": 600_000 })).json;
+    let (token, expiry) = (created["token"].as_str().unwrap(), &created["expires_at"]);
+    assert!(expiry.is_string());
+    let send = |method: &str, path: &str, body: Value| {
+        member.request(method, path).bearer(token).send(Some(body))
+    };
+    for (method, path, body) in lasting_requests() {
+        let response = send(method, path, body);
+        let issued = match path {
+            "/users" => whoami(&member, response.json["token"].as_str().unwrap()).json,
+            "/tokens" | "/peer-tokens" => response.expect(201).json,
+            _ => {
+                response.expect(403);
+                continue;
+            }
+        };
+        assert_eq!(&issued["expires_at"], expiry, "{path}: {issued}");
+    }
+    send("POST", "/users", json!({ "name": "eve", "spec": {}, "password": PASSWORD })).expect(403);
+    send("POST", "/api-tokens", json!({ "name": "x", "user": "ann", "ttl_ms": 1000 })).expect(201);
+}
+
+#[test]
+fn join_tokens_and_site_credentials_do_not_outrank_their_issuer() {
+    let member = TestMember::start();
+    let rules = json!([{ "verbs": ["write"], "kinds": ["join-tokens"] }]);
+    member.post("/roles", json!({ "name": "installer", "spec": { "rules": rules } })).expect(201);
+    let token = member.cluster_user("ann", "installer");
+    let post = |path: &str, body| member.request("POST", path).bearer(&token).send(Some(body));
+    post("/tokens", json!({ "role": "host" })).expect(201);
+    post("/tokens", json!({ "role": "member" })).expect(403);
+    post("/site-credentials", json!({ "name": "shop", "spec": { "site": "default" } })).expect(403);
+}
+
 #[test]
 fn users_see_and_revoke_only_their_own_credentials() {
     let member = with_ann();

@@ -126,7 +126,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
             manifest(json!({ "subject": { "kind": "group", "name": "sample" }, "role": "viewer" }))
         }
         "/users" | "/users/{user}" => manifest(json!({ "role": "viewer" })),
-        "/users/{user}/password" => json!({ "password": password }),
+        "/users/{user}/password" | "/auth/confirm" => json!({ "password": password }),
         "/users/{user}/totp" => json!({ "code": "000000" }),
         "/auth/login" => json!({ "user": "sample", "password": password }),
         "/auth/refresh" => json!({ "refresh_token": "sample" }),
