@@ -25,7 +25,10 @@ const STATES: [Tone, string[]][] = [
     ["pending", "placed", "preparing", "stopping", "deleting", "joining", "migrating", "draining"],
   ],
   ["warn", ["paused", "unknown", "cordoned", "degraded", "warning"]],
-  ["danger", ["failed", "down", "revoked", "disconnected", "unreachable", "firing", "critical", "denied"]],
+  [
+    "danger",
+    ["failed", "down", "revoked", "disconnected", "unreachable", "firing", "critical", "denied"],
+  ],
 ];
 
 /** Returns the colour for a state name from the API. */

@@ -6,7 +6,8 @@ import { FormDialog, Labels, LabelsField, ListField } from "~/ui";
 import type { HostDialogProps } from "./dialogs";
 import { editSpec } from "./editSpec";
 
-const assignmentOf = ({ labels, projects }: Schema<"HostSpec">) => JSON.stringify([labels, projects]);
+const assignmentOf = ({ labels, projects }: Schema<"HostSpec">) =>
+  JSON.stringify([labels, projects]);
 
 /** Replaces the host's labels, other than `site`, and the projects that it is reserved for. */
 export function AssignDialog({ host, onClose }: HostDialogProps) {

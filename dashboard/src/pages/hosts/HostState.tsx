@@ -4,7 +4,12 @@ import type { Schema } from "~/api";
 import { Badge, StateBadge } from "~/ui";
 
 /** Returns a host's connectivity and, if it accepts no new VMs, why. */
-export function hostStates({ connectivity, drain, spec, revoked_at }: Schema<"HostView">): string[] {
+export function hostStates({
+  connectivity,
+  drain,
+  spec,
+  revoked_at,
+}: Schema<"HostView">): string[] {
   if (revoked_at) return ["revoked"];
   if (drain) return [connectivity, "draining"];
   return spec.cordon == null ? [connectivity] : [connectivity, "cordoned"];

@@ -6,7 +6,16 @@ import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { formatDateTime, shellQuote } from "~/lib/format";
 import { SiteField } from "~/pages/sites/SiteField";
-import { Button, Command, Dialog, FormDialog, LabelsField, ListField, Notice, NumberField } from "~/ui";
+import {
+  Button,
+  Command,
+  Dialog,
+  FormDialog,
+  LabelsField,
+  ListField,
+  Notice,
+  NumberField,
+} from "~/ui";
 
 type JoinRole = Schema<"JoinRole">;
 
@@ -35,7 +44,15 @@ export function JoinDialog({ kind: role, host, site: preset = "", onClose }: Joi
     setCreated(
       await unwrap(
         api.POST("/api/v1/tokens", {
-          body: { role, uses, host: host?.id, site: site || undefined, host_labels: labels, projects, ttl_ms: hours * 3_600_000 },
+          body: {
+            role,
+            uses,
+            host: host?.id,
+            site: site || undefined,
+            host_labels: labels,
+            projects,
+            ttl_ms: hours * 3_600_000,
+          },
         }),
       ),
     );
@@ -56,17 +73,18 @@ export function JoinDialog({ kind: role, host, site: preset = "", onClose }: Joi
           </p>
         )}
         {role === "host" && !host && (
-          <SiteField
-            name="/site"
-            hint="Optional"
-            value={site}
-            onChange={setSite}
-          />
+          <SiteField name="/site" hint="Optional" value={site} onChange={setSite} />
         )}
         {role === "host" && !host && (
           <>
             <LabelsField name="/host_labels" value={labels} onChange={setLabels} />
-            <ListField label="Projects" name="/projects" hint="Separated by commas; empty for all" value={projects} onChange={setProjects} />
+            <ListField
+              label="Projects"
+              name="/projects"
+              hint="Separated by commas; empty for all"
+              value={projects}
+              onChange={setProjects}
+            />
           </>
         )}
         {role === "host" && !host && (

@@ -11,7 +11,9 @@ export function RevokeDialog({ host, onClose }: HostDialogProps) {
   const [revoked, setRevoked] = useState<Schema<"HostRevocation">>();
   const revoke = async () =>
     setRevoked(
-      await unwrap(api.POST("/api/v1/hosts/{host}/revoke", { params: { path: { host: host.id } } })),
+      await unwrap(
+        api.POST("/api/v1/hosts/{host}/revoke", { params: { path: { host: host.id } } }),
+      ),
     );
   if (!revoked) {
     return (
@@ -24,8 +26,8 @@ export function RevokeDialog({ host, onClose }: HostDialogProps) {
         onClose={onClose}
       >
         <p>
-          The host is locked out at once, and needs a new join token to return. Its high-availability
-          VMs fail over. You then see what it had access to.
+          The host is locked out at once, and needs a new join token to return. Its
+          high-availability VMs fail over. You then see what it had access to.
         </p>
       </ConfirmDialog>
     );
@@ -49,7 +51,10 @@ export function RevokeDialog({ host, onClose }: HostDialogProps) {
             width: 180,
             cell: (it) => (it.project ? `${it.project}/${it.name}` : it.name),
           },
-          { header: "If the host was stolen", cell: (it) => <span title={it.advice}>{it.advice}</span> },
+          {
+            header: "If the host was stolen",
+            cell: (it) => <span title={it.advice}>{it.advice}</span>,
+          },
         ]}
       />
       {revoked.omitted > 0 && <p>You may not read {plural(revoked.omitted, "further object")}.</p>}

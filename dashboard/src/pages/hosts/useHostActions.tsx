@@ -54,7 +54,11 @@ export function useHostActions() {
             onSelect: open(DrainDialog),
             disabledReason: host.cloud && "VMs cannot migrate from a cloud host",
           },
-      { label: "Edit labels and projects", needs: ["write", "sites"], onSelect: open(AssignDialog) },
+      {
+        label: "Edit labels and projects",
+        needs: ["write", "sites"],
+        onSelect: open(AssignDialog),
+      },
       { label: "Edit taints", needs, onSelect: open(TaintsDialog) },
       {
         label: "Move to another site",
@@ -106,7 +110,9 @@ export function useHostActions() {
         needs,
         danger: true,
         onSelect: open((props) => <JoinDialog kind="host" {...props} />),
-        disabledReason: host.cloud ? "It is a cloud host" : connected && !host.revoked_at && "The host is connected",
+        disabledReason: host.cloud
+          ? "It is a cloud host"
+          : connected && !host.revoked_at && "The host is connected",
       },
       {
         label: "Remove",
