@@ -2,7 +2,11 @@
 
 import { expect, expectAccessible, test } from "../harness";
 
-test("a repository is created, corrected and deleted", { tag: "@long" }, async ({ admin, fleet, confirmLogin }) => {
+test("a repository is created, corrected and deleted", { tag: "@long" }, async ({
+  admin,
+  fleet,
+  confirmLogin,
+}) => {
   const field = (label: string) => admin.getByLabel(label, { exact: true });
   const press = (name: string) => admin.getByRole("button", { name, exact: true }).click();
   const choose = async (name: string) => {

@@ -373,7 +373,8 @@ fn nothing_that_an_expiring_token_issues_outlives_it() {
         let response = send(method, path, body);
         let issued = match path {
             "/users" => whoami(&member, response.json["token"].as_str().unwrap()).json,
-            "/tokens" | "/peer-tokens" => response.expect(201).json,
+            "/tokens" => response.expect(201).json["token"].take(),
+            "/peer-tokens" => response.expect(201).json,
             _ => {
                 response.expect(403);
                 continue;
