@@ -1,7 +1,9 @@
 // The overview, host and cluster pages.
 
 import { writeFileSync } from "node:fs";
+import { choose, send, submit } from "./access/steps";
 import { expect, expectAccessible, test } from "./harness";
+import { BIN_DIR, runAsRoot } from "./harness/process";
 
 test("the map groups hosts by site and shows a cordon without a reload", async ({
   admin: page,
@@ -100,4 +102,31 @@ test("the cluster page shows the leader, health checks and links", async ({
     /predicted.*bit\/s/,
   );
   await expectAccessible(page);
+});
+
+test("a host is labelled, reserved for a project and revoked", async ({ admin, fleet }) => {
+  // A host without a running agent, so that the revocation disturbs no other test.
+  const config = `${fleet.dir}/spare.toml`;
+  await runAsRoot(["tee", config], `name = "spare"\ndata_dir = "${fleet.dir}/spare"\n`);
+  const token = (await fleet.cli("token create --role host")).trim();
+  const join = [`${BIN_DIR}/novacron-agent`, "join", "--config", config, token];
+  await runAsRoot(["nsenter", `--net=/run/netns/nc-${fleet.name}`, ...join]);
+  try {
+    await admin.goto("/hosts");
+    await choose(admin, "spare", "Edit labels and projects");
+    await submit(admin, "Save", { Labels: "disk=ssd", Projects: "shop" });
+    expect(await fleet.json("host show spare")).toMatchObject({
+      labels: { disk: "ssd" },
+      spec: { projects: ["shop"] },
+    });
+    await choose(admin, "spare", "Revoke");
+    await send(admin.getByRole("dialog"), "Revoke", { "Type spare to confirm": "spare" });
+    await expect(admin.getByRole("dialog", { name: "spare is revoked" })).toBeVisible();
+    await expectAccessible(admin);
+    await submit(admin, "Done");
+    await expect(admin.getByRole("row", { name: /spare/ })).toContainText(/revoked/i);
+  } finally {
+    await admin.close();
+    await fleet.cli("host remove spare");
+  }
 });
