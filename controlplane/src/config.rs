@@ -1,5 +1,7 @@
 //! The member's configuration file, `controlplane.toml`.
 
+mod ldap;
+
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -13,6 +15,8 @@ use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::{DialAddress, Millis, Name};
 use rustls_pki_types::DnsName;
 use serde::Deserialize;
+
+pub use self::ldap::LdapConfig;
 
 /// Configuration of a control-plane member. Only `data_dir` is required.
 #[derive(Debug, Clone, Deserialize)]
@@ -54,6 +58,8 @@ pub struct Config {
     pub acme: Option<AcmeConfig>,
     /// Logins through an OpenID Connect provider. Disabled if absent.
     pub oidc: Option<OidcConfig>,
+    /// Logins with the passwords of an LDAP directory. Disabled if absent.
+    pub ldap: Option<LdapConfig>,
     /// Export of request traces. Disabled if absent.
     pub traces: Option<TracesConfig>,
     #[serde(default)]
@@ -530,6 +536,8 @@ impl Config {
             return value("bootstrap.members", &format!("must list 1 to {MEMBERS_MAX} members"));
         }
         self.oidc.as_ref().map_or(Ok(()), OidcConfig::check)?;
+        let ldap = self.ldap.as_ref().map_or(Ok(()), LdapConfig::check);
+        ldap.map_err(|(key, message)| MemberConfigError::Value { key, message: message.into() })?;
         self.addresses().map(|_| ())
     }
 }

@@ -42,14 +42,7 @@ impl Outbound {
     /// # Errors
     /// [`OutboundError::CaFile`] if the file is unreadable or holds no certificate.
     pub fn new(ca_file: Option<&Path>) -> Result<Self, OutboundError> {
-        let roots = match ca_file {
-            Some(path) => read_certificates(path)
-                .map_err(|cause| OutboundError::CaFile { path: path.to_owned(), cause })?
-                .iter()
-                .map(|der| Certificate::from_der(der).to_owned())
-                .collect(),
-            None => novacron_http::system_roots(),
-        };
+        let roots = trusted_roots(ca_file)?;
         let config = novacron_http::config(&roots)
             .user_agent(concat!("novacron-controlplane/", env!("CARGO_PKG_VERSION")))
             .timeout_global(Some(TIMEOUT))
@@ -110,6 +103,16 @@ pub(crate) fn is_secure(uri: &Uri) -> bool {
         }
         _ => false,
     }
+}
+
+/// Reads the PEM certificates in `ca_file`, or else the system's CAs.
+pub(crate) fn trusted_roots(
+    ca_file: Option<&Path>,
+) -> Result<Vec<Certificate<'static>>, OutboundError> {
+    let Some(path) = ca_file else { return Ok(novacron_http::system_roots()) };
+    let certificates = read_certificates(path)
+        .map_err(|cause| OutboundError::CaFile { path: path.to_owned(), cause })?;
+    Ok(certificates.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, pem::Error> {

@@ -140,8 +140,8 @@ pub const HOST_PROJECTS_MAX: usize = 64;
 pub const USERS_MAX: usize = 1_000;
 /// Maximum number of groups in a user's spec.
 pub const USER_GROUPS_MAX: usize = 32;
-/// Maximum total size in bytes of the group names of an OIDC login.
-pub const OIDC_GROUPS_BYTES_MAX: usize = 8 << 10;
+/// Maximum total size in bytes of the group names of an OIDC or LDAP login.
+pub const EXTERNAL_GROUPS_BYTES_MAX: usize = 8 << 10;
 /// Maximum number of logins of one user. A further login ends the least recently refreshed one.
 pub const LOGINS_PER_USER_MAX: usize = 32;
 /// Maximum number of API tokens of one user.

@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::auth::authenticate::Authenticator;
 use super::auth::counts::LoginCounts;
+use super::auth::ldap::Directory;
 use super::auth::limits::RateLimits;
 use super::auth::oidc::OidcProvider;
 use crate::audit::AuditArchive;
@@ -50,6 +51,7 @@ pub struct ApiContext {
     pub audit: AuditArchive,
     pub clock: Clock,
     pub oidc: Option<Arc<OidcProvider>>,
+    pub ldap: Option<Arc<Directory>>,
     pub limits: LimitsConfig,
     pub requests: Arc<RequestCounts>,
     pub authority: AuthorityStore,

@@ -32,6 +32,7 @@ pub(super) fn routes() -> RouteTable {
         about::health_group(),
         about::group(),
         identity::oidc::group(),
+        identity::ldap::group(),
         cluster::group(),
         cluster::ha::group(),
         cluster::upgrade::group(),

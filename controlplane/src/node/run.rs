@@ -22,6 +22,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::{SetOnce, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
+use crate::api::auth::ldap::{Directory, DirectoryError};
 use crate::api::auth::oidc::{OidcError, OidcProvider};
 use crate::api::{self, ApiContext};
 use crate::audit::{AuditArchive, AuditError, AuditMaintenance, forward_to_syslog};
@@ -103,6 +104,8 @@ pub enum MemberError {
     #[error(transparent)]
     Oidc(#[from] OidcError),
     #[error(transparent)]
+    Ldap(#[from] DirectoryError),
+    #[error(transparent)]
     Export(#[from] ExportError),
     #[error("cannot open the image store: {0}")]
     Blobs(#[from] BlobError),
@@ -141,6 +144,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let authority = AuthorityStore::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
     let oidc = config.oidc.clone().map(|oidc| OidcProvider::new(oidc, clock)).transpose()?;
+    let ldap = config.ldap.clone().map(Directory::new).transpose()?;
     let instance = config.member_name().map_or_else(|_| own.to_string(), |name| name.to_string());
     let own_spans = SpanBatches::take("novacron-controlplane", &instance);
     let spans = SpanForwarder::start(config.traces.as_ref(), own_spans)?;
@@ -365,6 +369,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         exporter: exporter.clone(),
         spans,
         oidc,
+        ldap,
         auditor,
         audit,
         clock,

@@ -17,7 +17,7 @@ RULES = {
     ],
     "depends on the object that is changed, or on its being new": [
         r"cannot be changed|are read-only for hosts|cannot change the (location|kind of action)",
-        r"a new VM requires an image|an OIDC user is created by logging in|must be at most 42 ",
+        r"a new VM requires an image|an OIDC or LDAP user is created by logging in|must be at most 42 ",
     ],
     "depends on the VM's image or pools": [
         r"the image has no disk|requires a VM with at least one disk|unless the pool is shared",

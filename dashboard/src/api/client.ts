@@ -10,7 +10,7 @@ import { askForPassword, ensureFreshLogin, loggedIn, refreshLogin } from "./logi
 import { takePreloaded } from "./preloaded";
 import type { paths } from "./schema";
 
-const PUBLIC_PATH = /^\/api\/v1\/auth\/(login|methods|oidc|codes\/redeem)/;
+const PUBLIC_PATH = /^\/api\/v1\/auth\/(login|methods|oidc|ldap|codes\/redeem)/;
 
 async function sendWithLogin(request: Request): Promise<Response> {
   if (!loggedIn.get() || PUBLIC_PATH.test(new URL(request.url).pathname)) return fetch(request);

@@ -57,6 +57,8 @@ pub enum UserKind {
     Service,
     /// A person who logs in at the OIDC provider. Only their first login can create this user.
     Oidc,
+    /// A person in the LDAP directory. Only their first login can create this user.
+    Ldap,
 }
 
 /// Built-in roles. Each role includes the permissions of the previous one.

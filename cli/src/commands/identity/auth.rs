@@ -3,7 +3,6 @@
 use clap::Subcommand;
 use novacron_api::identity::login::{ConfirmTotp, LoginView, SetPassword, TotpEnrolment, WhoAmI};
 use novacron_client::{ApiRequest, Client, JsonResult};
-use novacron_protocol::limits::PASSWORD_LEN_MIN;
 use novacron_protocol::{Name, ObjectId};
 use serde_json::{Value, json};
 
@@ -117,11 +116,12 @@ pub(crate) fn run(invocation: &Invocation, command: AuthCommand) -> CliResult {
     }
 }
 
-/// Reads one answer, which is a TOTP code if it is too short for a password.
+/// Reads one answer, which is a TOTP code if it has six digits.
 fn read_password_or_code() -> CliResult<Value> {
     let answer = prompt::secret("Password or TOTP code")?;
-    Ok(if answer.len() < PASSWORD_LEN_MIN {
-        json!({ "code": answer.replace(' ', "") })
+    let code = answer.replace(' ', "");
+    Ok(if code.len() == 6 && code.bytes().all(|byte| byte.is_ascii_digit()) {
+        json!({ "code": code })
     } else {
         json!({ "password": answer })
     })

@@ -9,7 +9,6 @@ use novacron_api::ProblemCode;
 use novacron_api::identity::login::{PasswordLogin, TokenPair, WhoAmI};
 use novacron_api::identity::oidc::{DeviceLogin, DeviceLoginStatus, DevicePoll, LoginMethods};
 use novacron_client::{ApiRequest, BearerToken, Client};
-use novacron_protocol::Name;
 use serde_json::json;
 
 use crate::context::edit::ContextEditor;
@@ -25,12 +24,16 @@ const SLOW_DOWN: Duration = Duration::from_secs(5);
 #[command(after_help = "Examples:
   novacron login                       # through the OIDC provider, if the cluster has one
   novacron login ann                   # with a password
+  novacron login ann.lee --ldap        # with the password of the LDAP directory
   novacron login --api-token < token
 
 Without a terminal, the password and then the TOTP code are read as lines of standard input.")]
 pub(crate) struct LoginArgs {
-    /// Log in as this local user, with a password
-    user: Option<Name>,
+    /// Log in as this user, with a password
+    user: Option<String>,
+    /// Log in as a user of the LDAP directory instead of a local one
+    #[arg(long, conflicts_with = "api_token")]
+    ldap: bool,
     /// Read an API token from the terminal or standard input, and save it
     #[arg(long, conflicts_with = "user")]
     api_token: bool,
@@ -55,7 +58,7 @@ pub(crate) fn login(invocation: &Invocation, args: LoginArgs) -> CliResult {
     } else {
         // Do not hold the file's lock while waiting for the user.
         let device = ContextEditor::open(&path)?.get("device").map(str::to_owned);
-        let tokens = obtain_tokens(&client::connect(&context), args.user, device)?;
+        let tokens = obtain_tokens(&client::connect(&context), args.user, args.ldap, device)?;
         end_replaced_login(&context);
         let mut file = ContextEditor::open(&path)?;
         file.set_login(&tokens)?;
@@ -114,15 +117,15 @@ fn save_api_token(context: &Context) -> CliResult {
 
 fn obtain_tokens(
     client: &Client,
-    user: Option<Name>,
+    user: Option<String>,
+    ldap: bool,
     device: Option<String>,
 ) -> CliResult<TokenPair> {
     let methods = client.public::<LoginMethods>(&ApiRequest::get("/auth/methods"))?.view;
     let user = match user {
         Some(user) => user,
-        None if methods.oidc => return device_login(client),
-        None => Name::try_from(prompt::line("User name")?)
-            .map_err(|error| CliError::new(error.to_string()))?,
+        None if methods.oidc && !ldap => return device_login(client),
+        None => prompt::line("User name")?,
     };
     let login = PasswordLogin {
         user,
@@ -131,14 +134,22 @@ fn obtain_tokens(
         cookie: false,
         device,
     };
-    let send = |login: &PasswordLogin| {
-        client.public::<TokenPair>(&ApiRequest::post_json("/auth/login", login))
-    };
+    let path = if ldap { "/auth/ldap/login" } else { "/auth/login" };
+    let send =
+        |login: &PasswordLogin| client.public::<TokenPair>(&ApiRequest::post_json(path, login));
     let response = match send(&login) {
         Err(error) if error.is(ProblemCode::TotpRequired) => send(&PasswordLogin {
             totp: Some(prompt::line("TOTP code")?.replace(' ', "")),
             ..login
         }),
+        Err(error)
+            if methods.ldap
+                && !ldap
+                && (error.is(ProblemCode::Unauthenticated)
+                    || error.is(ProblemCode::InvalidRequest)) =>
+        {
+            return Err(CliError::from(error).hint("for a user of the directory, add --ldap"));
+        }
         response => response,
     };
     Ok(response?.view)

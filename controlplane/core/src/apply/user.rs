@@ -52,7 +52,7 @@ impl Transaction<'_> {
         let outcome = UserSpec::create(self, new)?;
         match credential {
             FirstCredential::ApiToken(secret) => {
-                self.put_initial_token(new.id, *secret, expires_at)
+                self.put_initial_token(new.id, *secret, expires_at);
             }
             FirstCredential::Password(hash) => {
                 self.modify::<UserSpec, _>(new.id, |_, it| it.password = Some(hash.clone()));
@@ -96,13 +96,17 @@ impl Transaction<'_> {
         hash: &Sealed,
         keep: Option<ObjectId>,
     ) -> ApplyResult {
-        let message = format!("password of {} set", self.local_user(id, Some(revision))?);
+        let user = self.password_user(id, Some(revision))?;
+        if user.spec.kind != UserKind::Local {
+            return Err(conflict!("the password of {user} can be changed only in the directory"));
+        }
+        let message = format!("password of {user} set");
         self.remove_logins(id, |login| Some(login.meta.id) != keep);
         Ok(self.change_credentials(id, message, |status| status.password = Some(hash.clone())))
     }
 
     pub(super) fn begin_totp(&mut self, id: UserId, seed: &Sealed) -> ApplyResult {
-        let user = self.local_user(id, None)?;
+        let user = self.password_user(id, None)?;
         if user.status.confirmed_totp().is_some() {
             return Err(conflict!("{user} already uses TOTP; remove it first"));
         }
@@ -112,7 +116,7 @@ impl Transaction<'_> {
     }
 
     pub(super) fn confirm_totp(&mut self, id: UserId, revision: u64, step: u64) -> ApplyResult {
-        let user = self.local_user(id, Some(revision))?;
+        let user = self.password_user(id, Some(revision))?;
         let Some(TotpFactor { seed, last_step: None }) = user.status.totp.clone() else {
             return Err(conflict!("{user} has no TOTP enrolment to confirm"));
         };
@@ -122,7 +126,7 @@ impl Transaction<'_> {
     }
 
     pub(super) fn remove_totp(&mut self, id: UserId, revision: u64) -> ApplyResult {
-        let user = self.local_user(id, Some(revision))?;
+        let user = self.password_user(id, Some(revision))?;
         if user.status.totp.is_none() {
             return Ok(Outcome::Done);
         }
@@ -130,11 +134,17 @@ impl Transaction<'_> {
         Ok(self.change_credentials(id, message, |status| status.totp = None))
     }
 
-    /// Returns a local user, if their credentials still have the given revision.
-    pub(super) fn local_user(&self, id: UserId, revision: Option<u64>) -> Result<&User, Rejection> {
+    /// Returns a local or LDAP user, if their credentials still have the given revision.
+    pub(super) fn password_user(
+        &self,
+        id: UserId,
+        revision: Option<u64>,
+    ) -> Result<&User, Rejection> {
         let user = self.resources.users.require(id)?;
-        if user.spec.kind != UserKind::Local {
-            return Err(conflict!("{user} is not a local user, so has no password or TOTP"));
+        if !matches!(user.spec.kind, UserKind::Local | UserKind::Ldap { .. }) {
+            return Err(conflict!(
+                "{user} does not log in with a password, so has none and no TOTP"
+            ));
         }
         if revision.is_some_and(|revision| revision != user.status.revision) {
             return Err(conflict!("the credentials of {user} changed during the request"));

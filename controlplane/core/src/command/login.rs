@@ -140,7 +140,7 @@ pub enum FirstCredential {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewLogin {
     pub id: ObjectId,
-    /// The user. For the first login of an OIDC user, the id that the new user gets.
+    /// The user. For the first login of an OIDC or LDAP user, the id that the new user gets.
     pub user: UserId,
     pub proof: LoginProof,
     pub address: Option<IpAddr>,
@@ -154,4 +154,6 @@ pub enum LoginProof {
     Password { revision: u64, totp_step: Option<u64> },
     /// The claims of an ID token.
     Oidc { issuer: String, subject: String, name: Name, groups: Vec<String> },
+    /// An entry whose password the directory has accepted, and the second factor as for `Password`.
+    Ldap { subject: String, name: Name, groups: Vec<String>, revision: u64, totp_step: Option<u64> },
 }

@@ -42,9 +42,19 @@ pub enum UserKind {
     Service,
     /// Only through an OIDC provider, which identifies the user by `subject`.
     Oidc { issuer: String, subject: String },
+    /// Only with their password in an LDAP directory. `subject` is a search filter (RFC 4515) for
+    /// the permanent id of their entry.
+    Ldap { subject: String },
 }
 
-/// The password and second factor of a local user.
+impl UserKind {
+    /// Whether another system decides if the user exists.
+    pub fn is_external(&self) -> bool {
+        matches!(self, Self::Oidc { .. } | Self::Ldap { .. })
+    }
+}
+
+/// The password of a local user, and the second factor of a local or LDAP user.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserStatus {
     /// Argon2id hash in the PHC string format.

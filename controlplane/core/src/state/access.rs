@@ -99,7 +99,7 @@ impl State {
         let holds = |wanted: Permissions, project: Option<&Name>| {
             wanted.first_missing_in(self.permissions(who, project)).is_none()
         };
-        // Groups from an OIDC provider are stored with the user's logins.
+        // Groups from an OIDC provider or LDAP directory are stored with the user's logins.
         let logins = self.resources.logins.iter().filter(|login| login.spec.user == user);
         let mut groups = spec.groups.clone();
         groups.extend(logins.flat_map(|login| login.spec.groups.iter().cloned()));

@@ -73,11 +73,16 @@ impl State {
         })
     }
 
-    /// Returns the id and name of an OIDC user. A new user gets `new_id` and the `preferred` name,
+    /// Returns the id and name of an OIDC or LDAP user. A new user gets `new_id` and the `preferred` name,
     /// with a suffix if that is taken.
     ///
-    /// Matches users by issuer and subject only, because a provider may let users choose names.
-    pub fn oidc_user(&self, kind: &UserKind, new_id: UserId, preferred: &Name) -> (UserId, Name) {
+    /// Matches users by `kind` only, because a provider may let users choose names.
+    pub fn external_user(
+        &self,
+        kind: &UserKind,
+        new_id: UserId,
+        preferred: &Name,
+    ) -> (UserId, Name) {
         if let Some(user) = self.users().find(|user| user.spec.kind == *kind) {
             return (user.meta.id, user.meta.name.clone());
         }

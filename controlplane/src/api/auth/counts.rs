@@ -14,11 +14,12 @@ pub(crate) enum LoginMethod {
     Oidc,
     Refresh,
     Code,
+    Ldap,
 }
 
 /// Counts of login attempts, indexed by [`LoginMethod`].
 #[derive(Debug, Default)]
-pub(crate) struct LoginCounts([ResultCounts; 4]);
+pub(crate) struct LoginCounts([ResultCounts; 5]);
 
 #[derive(Debug, Default)]
 struct ResultCounts {
@@ -38,9 +39,9 @@ impl LoginCounts {
     pub(crate) fn count_failure(&self, action: &str, status: StatusCode, failure: &ApiError) {
         let method = match action.split_once("/auth/") {
             // Asking for the TOTP code is a step of a normal login.
-            Some((_, "login")) if !failure.problem.is(ProblemCode::TotpRequired) => {
-                LoginMethod::Password
-            }
+            _ if failure.problem.is(ProblemCode::TotpRequired) => return,
+            Some((_, "login")) => LoginMethod::Password,
+            Some((_, "ldap/login")) => LoginMethod::Ldap,
             Some((_, "codes/redeem")) => LoginMethod::Code,
             Some((_, "refresh")) => LoginMethod::Refresh,
             Some((_, path)) if path.starts_with("oidc/") => LoginMethod::Oidc,
@@ -58,7 +59,7 @@ impl LoginCounts {
 
     /// Yields each method and result with its count.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-        ["password", "oidc", "refresh", "code"].into_iter().zip(&self.0).flat_map(
+        ["password", "oidc", "refresh", "code", "ldap"].into_iter().zip(&self.0).flat_map(
             |(method, counts)| {
                 let ResultCounts { success, refused, throttled, error } = counts;
                 [

@@ -5,6 +5,7 @@ pub(super) mod api_token;
 pub(super) mod audit;
 pub(super) mod issuer;
 pub(super) mod key;
+pub(super) mod ldap;
 pub(super) mod login;
 pub(super) mod oidc;
 mod owner;

@@ -220,6 +220,7 @@ impl TestMember {
             exporter,
             spans: SpanForwarder::start(None, None).unwrap(),
             oidc: config.oidc.clone().map(|it| OidcProvider::new(it, clock).unwrap()),
+            ldap: None,
             audit: audit.clone(),
             auditor,
             clock,

@@ -9,7 +9,7 @@ import { Logins } from "../access/Logins";
 import { PasswordDialog } from "../access/PasswordDialog";
 import { PermissionList } from "../access/permissions";
 import { useDialog } from "../access/shared";
-import { USER_KINDS } from "../access/UserDialog";
+import { isExternal, USER_KINDS } from "../access/UserDialog";
 import { DisableTotpDialog, EnableTotpDialog } from "./totp";
 
 function PasswordCard() {
@@ -19,24 +19,27 @@ function PasswordCard() {
     () => unwrap(api.POST("/api/v1/users/{user}/totp", { params: { path: { user: user.id } } })),
     { onSuccess: (seed) => open(<EnableTotpDialog seed={seed} onClose={close} />) },
   );
+  const isLdap = user.spec.kind === "ldap";
   return (
     <Card title="Authentication">
       <Properties
         items={[
-          ["Password", user.has_password ? "Set" : "Not set"],
+          ["Password", isLdap ? "In the directory" : user.has_password ? "Set" : "Not set"],
           ["Second factor (TOTP)", user.has_totp ? "On" : "Off"],
         ]}
       />
       <div className="row">
-        <Button onClick={() => open(<PasswordDialog user={user} onClose={close} />)}>
-          {user.has_password ? "Change password" : "Set password"}
-        </Button>
+        {!isLdap && (
+          <Button onClick={() => open(<PasswordDialog user={user} onClose={close} />)}>
+            {user.has_password ? "Change password" : "Set password"}
+          </Button>
+        )}
         {user.has_totp ? (
           <Button onClick={() => open(<DisableTotpDialog onClose={close} />)}>Disable TOTP</Button>
         ) : (
           <Button
             busy={enrol.isPending}
-            disabledReason={!user.has_password && "Set a password first"}
+            disabledReason={!user.has_password && !isLdap && "Set a password first"}
             onClick={() => enrol.mutate()}
           >
             Enable TOTP
@@ -65,7 +68,7 @@ function Profile() {
             ]}
           />
         </Card>
-        {kind === "local" && !scoped && <PasswordCard />}
+        {(kind === "local" || kind === "ldap") && !scoped && <PasswordCard />}
       </div>
       {scoped ? (
         <Notice
@@ -75,7 +78,7 @@ function Profile() {
       ) : (
         <>
           <Logins allUsers={false} />
-          {kind !== "oidc" && <ApiTokens allUsers={false} />}
+          {!isExternal(user) && <ApiTokens allUsers={false} />}
         </>
       )}
     </>

@@ -16,6 +16,7 @@ import {
   Time,
 } from "~/ui";
 import { NewTokenDialog, RoleField, useDialog } from "./shared";
+import { isExternal } from "./UserDialog";
 
 const DAY_MS = 86_400_000;
 
@@ -84,7 +85,7 @@ export function ApiTokens({ allUsers }: { allUsers: boolean }) {
   const { can } = usePermissions();
   const { dialog, open, close, removal } = useDialog();
   const refusal =
-    self.spec.kind === "oidc" && !can("write", "users") && "OIDC users cannot have API tokens";
+    isExternal(self) && !can("write", "users") && "OIDC and LDAP users cannot have API tokens";
   return (
     <Section
       title="API tokens"

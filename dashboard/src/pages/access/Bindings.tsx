@@ -55,7 +55,7 @@ export function BindingDialog(props: {
       <TextField
         label={kind === "user" ? "User" : "Group"}
         name="/spec/subject"
-        hint={kind === "group" ? "Write a group of the OIDC provider as oidc:NAME" : undefined}
+        hint={kind === "group" ? "Write an external group as oidc:NAME or ldap:NAME" : undefined}
         required
         value={subject}
         onChange={setSubject}

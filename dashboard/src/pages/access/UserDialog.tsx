@@ -6,7 +6,16 @@ import { CheckboxField, FormDialog, LabelsField, SelectField, TextField } from "
 import { ifUnchanged, NewTokenDialog } from "./shared";
 
 /** The label of each kind of user. */
-export const USER_KINDS = { local: "Local user", service: "Service account", oidc: "OIDC user" };
+export const USER_KINDS = {
+  local: "Local user",
+  service: "Service account",
+  oidc: "OIDC user",
+  ldap: "LDAP user",
+};
+
+/** Whether an OIDC provider or LDAP directory decides if the user exists. */
+export const isExternal = ({ spec }: Schema<"UserView">) =>
+  spec.kind === "oidc" || spec.kind === "ldap";
 
 /** Edits `user`, or creates one. A new user without a password gets an API token. */
 export function UserDialog({ user, onClose }: { user?: Schema<"UserView">; onClose: () => void }) {
@@ -59,7 +68,7 @@ export function UserDialog({ user, onClose }: { user?: Schema<"UserView">; onClo
           <SelectField
             label="Kind"
             name="/spec/kind"
-            hint="A service account gets an API token. OIDC users appear when they first log in."
+            hint="A service account gets an API token. OIDC and LDAP users appear when they first log in."
             options={(["local", "service"] as const).map((value) => ({
               value,
               label: USER_KINDS[value],

@@ -8,7 +8,7 @@ import { Badge, Button, EmptyState, Page, SearchInput, Section, Table } from "~/
 import { BindingDialog } from "./Bindings";
 import { PasswordDialog } from "./PasswordDialog";
 import { useDialog } from "./shared";
-import { USER_KINDS, UserDialog } from "./UserDialog";
+import { isExternal, USER_KINDS, UserDialog } from "./UserDialog";
 
 type User = Schema<"UserView">;
 const needs = ["write", "users"] as const;
@@ -51,10 +51,9 @@ export default function UsersPage() {
         name,
         typed: true,
         needs: ["delete", "users"],
-        consequence:
-          user.spec.kind === "oidc"
-            ? "The user loses their bindings, but can log in again. To prevent that, disable the user."
-            : "This also deletes the user's credentials and bindings.",
+        consequence: isExternal(user)
+          ? "The user loses their bindings, but can log in again. To prevent that, disable the user."
+          : "This also deletes the user's credentials and bindings.",
         run: () => unwrap(api.DELETE("/api/v1/users/{user}", { params })),
       }),
     ];
@@ -113,7 +112,7 @@ export default function UsersPage() {
       {!users.isPending && !users.error && (
         <Section
           title="Groups"
-          description="The groups of an OIDC provider are not listed. Grant them roles as oidc:NAME."
+          description="External groups are not listed. Grant them roles as oidc:NAME or ldap:NAME."
         >
           <Table
             label="Groups"

@@ -1,4 +1,4 @@
-// Login with a password and TOTP, through an OIDC provider, or with a one-time link.
+// Login with a local or LDAP password and TOTP, through an OIDC provider, or with a one-time link.
 
 import { useMutation } from "@tanstack/react-query";
 import { useEffect, useRef, useState } from "react";
@@ -13,7 +13,7 @@ import {
   unwrap,
   useApi,
 } from "~/api";
-import { Button, ErrorNotice, Form, Logo, Notice, Spinner, TextField } from "~/ui";
+import { Button, ErrorNotice, Form, Logo, Notice, SelectField, Spinner, TextField } from "~/ui";
 import { CodeField } from "./CodeField";
 import "./login.css";
 
@@ -26,16 +26,25 @@ const OIDC_ERRORS = new Map([
   ["too-many-requests", "There were too many attempts. Try again in a minute."],
 ]);
 
-function PasswordForm({ onLogin }: { onLogin: OnLogin }) {
+const ACCOUNTS = [
+  { value: "ldap", label: "Directory (LDAP)" },
+  { value: "local", label: "Local user" },
+];
+
+function PasswordForm({ hasLdap, onLogin }: { hasLdap: boolean; onLogin: OnLogin }) {
+  const [account, setAccount] = useState("ldap");
+  const isLdap = hasLdap && account === "ldap";
   const [user, setUser] = useState("");
   const [password, setPassword] = useState("");
   const [totp, setTotp] = useState<string>();
   async function submit() {
     // With this value, failed logins from other browsers do not throttle this one.
-    const deviceKey = `novacron.device.${user}`;
+    const deviceKey = `novacron.device.${isLdap ? "ldap:" : ""}${user}`;
     const body = { user, password, totp, cookie: true, device: localStorage.getItem(deviceKey) };
     try {
-      const tokens = await unwrap(api.POST("/api/v1/auth/login", { body }));
+      const tokens = await unwrap(
+        api.POST(isLdap ? "/api/v1/auth/ldap/login" : "/api/v1/auth/login", { body }),
+      );
       if (tokens.device) localStorage.setItem(deviceKey, tokens.device);
       onLogin(tokens);
     } catch (error) {
@@ -68,6 +77,9 @@ function PasswordForm({ onLogin }: { onLogin: OnLogin }) {
         value={password}
         onChange={setPassword}
       />
+      {hasLdap && (
+        <SelectField label="Account" options={ACCOUNTS} value={account} onChange={setAccount} />
+      )}
       {totp !== undefined && <CodeField name="/totp" autoFocus value={totp} onChange={setTotp} />}
     </Form>
   );
@@ -144,7 +156,9 @@ export default function LoginPage() {
           </Form>
         ) : (
           <>
-            {methods?.password !== false && <PasswordForm onLogin={onLogin} />}
+            {methods?.password !== false && (
+              <PasswordForm hasLdap={methods?.ldap ?? false} onLogin={onLogin} />
+            )}
             {methods?.oidc && <Button onClick={startOidc}>Use single sign-on</Button>}
           </>
         )}

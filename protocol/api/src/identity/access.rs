@@ -31,7 +31,8 @@ pub enum BindingSubject {
         name: Name,
     },
     Group {
-        /// Name of the group. Groups from an OIDC provider start with `oidc:`.
+        /// Name of the group. Groups from an OIDC provider start with `oidc:`, and those from an
+        /// LDAP directory with `ldap:`.
         name: String,
     },
 }

@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::user::{UserView, redacted_debug};
 
-/// Request body of `POST /auth/login`.
+/// Request body of `POST /auth/login` and `POST /auth/ldap/login`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PasswordLogin {
-    pub user: Name,
+    /// The name of a local user, or the name under which the directory finds the user.
+    #[schema(max_length = 256)]
+    pub user: String,
     #[schema(max_length = 256)]
     pub password: String,
     /// The current six-digit code, if the user has enabled TOTP.
@@ -94,7 +96,7 @@ pub struct LoginView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WhoAmI {
     pub user: UserView,
-    /// The user's groups, including those that the OIDC provider reported.
+    /// The user's groups, including those that an OIDC provider or LDAP directory reported.
     pub groups: Vec<String>,
     pub scope: TokenScope,
     /// Id of the login, if the request used an access token.

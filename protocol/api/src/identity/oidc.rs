@@ -11,6 +11,9 @@ pub struct LoginMethods {
     pub password: bool,
     /// Whether an OIDC provider is configured.
     pub oidc: bool,
+    /// Whether an LDAP directory is configured.
+    #[serde(default)]
+    pub ldap: bool,
 }
 
 /// A device login (RFC 8628) that waits for the user's approval.

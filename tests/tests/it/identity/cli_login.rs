@@ -1,5 +1,6 @@
 //! Logins and named contexts, with the real CLI against real members.
 
+mod ldap;
 mod oidc;
 mod project;
 

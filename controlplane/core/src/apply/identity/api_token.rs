@@ -9,7 +9,6 @@ use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
 use crate::resources::identity::api_token::{ApiToken, ApiTokenSpec};
-use crate::resources::user::UserKind;
 use crate::resources::{ResourceId, ResourceKind};
 use crate::state::State;
 use crate::store::Manifest;
@@ -19,8 +18,8 @@ impl Lifecycle for ApiTokenSpec {
         let (Self { name, scope, .. }, now) = (&new.spec, tx.clock);
         let user = tx.resources.users.require(new.spec.user)?;
         // A token would keep working after the provider has removed the user.
-        if matches!(user.spec.kind, UserKind::Oidc { .. }) {
-            return Err(conflict!("OIDC {user} cannot have API tokens; use a service account"));
+        if user.spec.kind.is_external() {
+            return Err(conflict!("external {user} cannot have API tokens; use a service account"));
         }
         if let Some(project) = &scope.project
             && State::project(tx, project.as_str()).is_none()

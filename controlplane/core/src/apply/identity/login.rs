@@ -12,8 +12,8 @@ use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::resources::event::EventKind;
 use crate::resources::identity::access::Credential;
 use crate::resources::identity::login::{
-    ACCESS_TOKEN_TTL, AccessTokenKey, CODE_LOGIN_TTL, LOGIN_CODE_TTL, Login, LoginSpec,
-    OIDC_LOGIN_TTL, PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
+    ACCESS_TOKEN_TTL, AccessTokenKey, CODE_LOGIN_TTL, EXTERNAL_LOGIN_TTL, LOGIN_CODE_TTL, Login,
+    LoginSpec, PASSWORD_LOGIN_TTL, RefreshDigests, RetiredTokenKey,
 };
 use crate::resources::user::{User, UserKind, UserSpec};
 use crate::resources::{ResourceId, ResourceKind};
@@ -86,12 +86,17 @@ impl Transaction<'_> {
             }
             LoginProof::Oidc { issuer, subject, name, groups } => {
                 let kind = UserKind::Oidc { issuer: issuer.clone(), subject: subject.clone() };
-                let user = self.find_or_create_oidc_user(new.user, kind, name)?;
-                // The user's other logins must not keep a group that the provider has withdrawn.
-                for other in self.resources.logins.ids_with_key(&user) {
-                    self.modify::<LoginSpec, _>(other, |spec, _| spec.groups.clone_from(groups));
+                let user = self.admit_external_user(new.user, kind, name, groups)?;
+                (user, groups.clone(), EXTERNAL_LOGIN_TTL)
+            }
+            LoginProof::Ldap { subject, name, groups, revision, totp_step } => {
+                let kind = UserKind::Ldap { subject: subject.clone() };
+                let (known, _) = self.external_user(&kind, new.user, name);
+                if self.user(known).is_some() {
+                    self.accept_password(known, *revision, *totp_step)?;
                 }
-                (user, groups.clone(), OIDC_LOGIN_TTL)
+                let user = self.admit_external_user(new.user, kind, name, groups)?;
+                (user, groups.clone(), EXTERNAL_LOGIN_TTL)
             }
         };
         self.prune_logins(user);
@@ -115,7 +120,7 @@ impl Transaction<'_> {
 
     fn confirm_login(&mut self, id: ObjectId, revision: u64) -> ApplyResult {
         let user = self.resources.logins.require(id)?.spec.user;
-        check_enabled(self.local_user(user, Some(revision))?)?;
+        check_enabled(self.password_user(user, Some(revision))?)?;
         self.set_confirmed(id, Some(self.clock));
         Ok(Outcome::Stored(ResourceId::Login(id)))
     }
@@ -202,7 +207,7 @@ impl Transaction<'_> {
         revision: u64,
         step: Option<u64>,
     ) -> Result<(), Rejection> {
-        let user = self.local_user(id, Some(revision))?;
+        let user = self.password_user(id, Some(revision))?;
         check_enabled(user)?;
         let Some(mut totp) = user.status.confirmed_totp().cloned() else { return Ok(()) };
         if step <= totp.last_step {
@@ -213,15 +218,22 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    fn find_or_create_oidc_user(
+    /// Finds or creates the user of `kind`, and stores their current groups.
+    fn admit_external_user(
         &mut self,
         id: UserId,
         kind: UserKind,
         name: &Name,
+        groups: &[String],
     ) -> Result<UserId, Rejection> {
-        let (id, name) = self.oidc_user(&kind, id, name);
+        let (id, name) = self.external_user(&kind, id, name);
         if let Some(user) = self.user(id).filter(|user| user.spec.kind == kind) {
-            return check_enabled(user).map(|()| id);
+            check_enabled(user)?;
+            // The user's other logins must not keep a group that the provider has withdrawn.
+            for other in self.resources.logins.ids_with_key(&id) {
+                self.modify::<LoginSpec, _>(other, |spec, _| spec.groups = groups.to_vec());
+            }
+            return Ok(id);
         }
         let spec = UserSpec { kind, ..UserSpec::local(None) };
         UserSpec::create(self, &Manifest::new(id, name, spec)).map(|_| id)

@@ -44,7 +44,7 @@ impl Spec for ScheduleSpec {
 pub struct ScheduleAuthor {
     pub user: UserId,
     pub name: Name,
-    /// The user's groups at an OIDC provider when they saved the schedule.
+    /// The user's groups at an OIDC provider or LDAP directory when they saved the schedule.
     pub provider_groups: Vec<String>,
     pub scope: TokenScope,
 }

@@ -15,8 +15,8 @@ use crate::store::{Object, Spec};
 pub const ACCESS_TOKEN_TTL: Millis = Millis(10 * 60 * 1000);
 /// Lifetime of a password login. Refreshing does not extend it.
 pub const PASSWORD_LOGIN_TTL: Millis = Millis(30 * 24 * 3600 * 1000);
-/// Lifetime of an OIDC login, and thus the longest delay before a change at the provider applies.
-pub const OIDC_LOGIN_TTL: Millis = Millis(12 * 3600 * 1000);
+/// Lifetime of an OIDC or LDAP login, and thus the longest delay before a change at the provider applies.
+pub const EXTERNAL_LOGIN_TTL: Millis = Millis(12 * 3600 * 1000);
 /// Time in which a login code must be used.
 pub const LOGIN_CODE_TTL: Millis = Millis(10 * 60 * 1000);
 /// Longest lifetime of a login that began with a code.
@@ -31,7 +31,7 @@ pub type Login = Object<LoginSpec>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoginSpec {
     pub user: UserId,
-    /// The groups that the OIDC provider last reported for the user.
+    /// The groups that the OIDC provider or LDAP directory last reported for the user.
     pub groups: Vec<String>,
     pub address: Option<IpAddr>,
     pub expires_at: Timestamp,

@@ -5,8 +5,8 @@ use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::api_token::ApiTokenSpec;
 use novacron_controlplane_core::resources::identity::login::{
-    ACCESS_TOKEN_TTL, AccessTokenKey, CONFIRMATION_TTL, LOGIN_CODE_TTL, LoginSpec, OIDC_LOGIN_TTL,
-    PASSWORD_LOGIN_TTL, RefreshDigests,
+    ACCESS_TOKEN_TTL, AccessTokenKey, CONFIRMATION_TTL, EXTERNAL_LOGIN_TTL, LOGIN_CODE_TTL,
+    LoginSpec, PASSWORD_LOGIN_TTL, RefreshDigests,
 };
 use novacron_controlplane_core::state::credentials::CredentialError;
 use novacron_controlplane_core::{Command, Envelope, RejectionCode};
@@ -112,7 +112,7 @@ fn oidc_user_is_matched_by_subject_and_never_by_name() {
     let first = lab.state.principal(Credential::Login(object(1)), lab.clock()).unwrap();
     assert!(first.user != admin() && first.name.as_str().starts_with("admin-"), "{first:?}");
     assert_eq!(first.groups, ["oidc:new"]);
-    assert_eq!(first.expires_at, Some(lab.clock() + OIDC_LOGIN_TTL));
+    assert_eq!(first.expires_at, Some(lab.clock() + EXTERNAL_LOGIN_TTL));
 
     let (user, scope) = (first.user, TokenScope::default());
     let token = ApiTokenSpec { user, name: name("t"), secret: SECRET, scope, expires_at: None };

@@ -3,11 +3,10 @@
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation};
 use novacron_protocol::Name;
-use novacron_protocol::limits::OIDC_GROUPS_BYTES_MAX;
-use novacron_protocol::types::name::NAME_LEN_MAX;
 use serde_json::Value;
 
 use super::error::OidcError;
+use crate::api::auth::external::{select_groups, to_name};
 use crate::config::OidcConfig;
 
 /// Accepted signature algorithms. HMAC is excluded, because its key is not private to the provider.
@@ -89,34 +88,15 @@ pub(super) fn user_of(
     let name = find(&config.username_claim).and_then(Value::as_str);
     let name = name.and_then(|name| to_name(name).or_else(|| to_name(subject)));
     let name = name.ok_or_else(|| unusable(&config.username_claim))?;
-    let mut groups: Vec<&str> = match find(&config.groups_claim) {
+    let groups: Vec<&str> = match find(&config.groups_claim) {
         None => Vec::new(),
         Some(Value::String(group)) => vec![group.as_str()],
         Some(Value::Array(groups)) => groups.iter().filter_map(Value::as_str).collect(),
         Some(_) => return Err(unusable(&config.groups_claim)),
     };
-    if !config.allowed_groups.is_empty() {
-        groups.retain(|group| config.allowed_groups.iter().any(|allowed| allowed == group));
-        if groups.is_empty() {
-            return Err(OidcError::Refused(format!("{name} is in none of the allowed groups")));
-        }
-    }
-    groups.sort_unstable();
-    groups.dedup();
-    let groups: Vec<String> = groups.iter().map(|group| format!("oidc:{group}")).collect();
-    if groups.iter().map(String::len).sum::<usize>() > OIDC_GROUPS_BYTES_MAX {
-        let reason = format!("{name} has too many groups; select some with `oidc.allowed_groups`");
-        return Err(OidcError::Refused(reason));
-    }
+    let groups = select_groups("oidc", groups, &config.allowed_groups)
+        .map_err(|refusal| OidcError::Refused(format!("{name} {refusal}")))?;
     Ok(OidcUser { issuer: config.issuer.clone(), subject: subject.to_owned(), name, groups })
-}
-
-/// Converts text to a name, such as `Ann@example.com` to `ann-example-com`.
-fn to_name(text: &str) -> Option<Name> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-    let mut name = words.collect::<Vec<_>>().join("-").to_ascii_lowercase();
-    name.truncate(NAME_LEN_MAX);
-    name.trim_end_matches('-').parse().ok()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use novacron_api::ProblemCode;
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::login::{CONFIRMATION_TTL, LoginSpec};
+use novacron_controlplane_core::resources::user::UserKind;
 use novacron_protocol::{Millis, Timestamp};
 
 use crate::api::auth::authenticate::invalid_token;
@@ -27,7 +28,9 @@ pub(in crate::api::v1) async fn require_confirmed(
     if login.status.is_confirmed(ctx.api.clock.timestamp()) {
         return Ok(());
     }
-    if state.user(login.spec.user).is_some_and(|user| user.status.password.is_some()) {
+    if state.user(login.spec.user).is_some_and(|user| {
+        user.status.password.is_some() || matches!(user.spec.kind, UserKind::Ldap { .. })
+    }) {
         let detail = format!("cannot {action} until you enter your password again");
         let error = ApiError::new(ProblemCode::PasswordRequired, detail);
         return Err(error.hint("run `novacron auth confirm`"));

@@ -32,6 +32,7 @@ use crate::api::auth::cookies::{
     REFRESH_COOKIE, check_origin, cookie_value, cookies, expired_cookies,
 };
 use crate::api::auth::counts::LoginMethod;
+use crate::api::auth::hash_queue::HashTicket;
 use crate::api::auth::jwt::{self, AccessTokenSigner};
 use crate::api::auth::password;
 use crate::api::context::{Api, SharedApi};
@@ -62,6 +63,7 @@ pub(crate) fn group() -> RouteGroup {
 pub(crate) enum LoginSubject {
     Local { user: UserId, name: Name, revision: u64, totp_step: Option<u64> },
     Oidc { issuer: String, subject: String, name: Name, groups: Vec<String> },
+    Ldap { subject: String, name: Name, groups: Vec<String>, revision: u64, totp_step: Option<u64> },
 }
 
 /// Commits a new login and returns its first tokens.
@@ -71,15 +73,20 @@ pub(crate) async fn start_login(
     origin: &RequestOrigin,
 ) -> Result<TokenPair, ApiError> {
     let (signer, now) = (load_signer(api).await?, api.clock.timestamp());
+    let new_id = UserId::from_uuid(random::uuid(now));
     let (user, name, proof) = match who {
         LoginSubject::Local { user, name, revision, totp_step } => {
             (user, name, LoginProof::Password { revision, totp_step })
         }
         LoginSubject::Oidc { issuer, subject, name, groups } => {
             let kind = UserKind::Oidc { issuer: issuer.clone(), subject: subject.clone() };
-            let new_id = UserId::from_uuid(random::uuid(now));
-            let (user, unique) = api.cluster.state().oidc_user(&kind, new_id, &name);
+            let (user, unique) = api.cluster.state().external_user(&kind, new_id, &name);
             (user, unique, LoginProof::Oidc { issuer, subject, name, groups })
+        }
+        LoginSubject::Ldap { subject, name, groups, revision, totp_step } => {
+            let kind = UserKind::Ldap { subject: subject.clone() };
+            let (user, unique) = api.cluster.state().external_user(&kind, new_id, &name);
+            (user, unique, LoginProof::Ldap { subject, name, groups, revision, totp_step })
         }
     };
     let token = RefreshToken::generate(ObjectId::from_uuid(random::uuid(now)));
@@ -92,7 +99,7 @@ pub(crate) async fn start_login(
     };
     let command = LoginCommand::Start(Box::new(new));
     let state = commit(api, Actor::User { id: user, name }, origin, command).await?;
-    // A concurrent first login of an OIDC user may have created the user with another id.
+    // A concurrent first login of an external user may have created the user with another id.
     let user = state.store::<LoginSpec>().require(token.login)?.spec.user;
     token_pair(api, &signer, user, &token)
 }
@@ -145,7 +152,7 @@ fn token_pair(
 }
 
 /// Sends the tokens in the body, or only as cookies, which scripts cannot read.
-fn respond(tokens: TokenPair, as_cookies: bool) -> Response {
+pub(super) fn respond(tokens: TokenPair, as_cookies: bool) -> Response {
     if !as_cookies {
         return ApiResponse::ok(&tokens).into_response();
     }
@@ -171,14 +178,16 @@ async fn log_in(
     Json(body): Json<PasswordLogin>,
     parts: Parts,
 ) -> Result<Response, ApiError> {
-    check_query(&parts)?;
-    if body.cookie {
-        check_origin(&parts)?;
-    }
-    let device = known_device(&api, &body);
-    let ticket = api.limits.admit_login(client_address(&parts), &body.user, device)?;
+    check_login_request(&parts, &body)?;
+    let name: Name = body.user.parse().map_err(|error| ApiError::invalid("/user", error))?;
+    let device = known_device(
+        &api,
+        &body,
+        api.cluster.state().store::<UserSpec>().by_name(DEFAULT_PROJECT, &name),
+    );
+    let ticket = api.limits.admit_login(client_address(&parts), &name, device)?;
     let state = api.cluster.read(Consistency::Linearizable).await?.state;
-    let user = state.store::<UserSpec>().by_name(DEFAULT_PROJECT, &body.user);
+    let user = state.store::<UserSpec>().by_name(DEFAULT_PROJECT, &name);
     let matches = password::verify(&api.keyring, ticket, user, body.password).await?;
     let user = match user {
         // An unknown name is not recorded, because it may be a password in the wrong field.
@@ -190,13 +199,18 @@ async fn log_in(
         Some(user) => user,
     };
     let totp_step = check_totp(&api, user, body.totp.as_deref()).await?;
-    let device = api.keyring.seal(SealPurpose::Cookie, &device_plaintext(user)).await?;
-    let device = Some(format!("{}.{}", device.key, URL_SAFE_NO_PAD.encode(&device.bytes)));
+    let device = Some(new_device(&api, user).await?);
     let (user, revision) = (user.meta.id, user.status.revision);
-    let who = LoginSubject::Local { user, name: body.user, revision, totp_step };
+    let who = LoginSubject::Local { user, name, revision, totp_step };
     let tokens = start_login(&api, who, &origin).await?;
     api.logins.count_success(LoginMethod::Password);
     Ok(respond(TokenPair { device, ..tokens }, body.cookie))
+}
+
+/// Checks the parts of a password login that do not depend on the user.
+pub(super) fn check_login_request(parts: &Parts, body: &PasswordLogin) -> Result<(), ApiError> {
+    check_query(parts)?;
+    if body.cookie { check_origin(parts) } else { Ok(()) }
 }
 
 /// Refuses all query parameters except `project`, which clients may add to every request.
@@ -206,13 +220,17 @@ fn check_query(parts: &Parts) -> Result<(), ApiError> {
     params.finish()
 }
 
-fn login_refused(reason: String) -> ApiError {
+pub(super) fn login_refused(reason: String) -> ApiError {
     let detail = "cannot log in: wrong user name, password or TOTP code";
     ApiError::new(ProblemCode::Unauthenticated, detail).audit_reason(reason)
 }
 
 /// Returns the time step of `code`, or `None` if the user needs no code.
-async fn check_totp(api: &Api, user: &User, code: Option<&str>) -> Result<Option<u64>, ApiError> {
+pub(super) async fn check_totp(
+    api: &Api,
+    user: &User,
+    code: Option<&str>,
+) -> Result<Option<u64>, ApiError> {
     if user.status.confirmed_totp().is_none() {
         return Ok(None);
     }
@@ -229,14 +247,22 @@ fn device_plaintext(user: &User) -> Vec<u8> {
     format!("device {} {}", user.meta.id, user.status.revision).into_bytes()
 }
 
-/// Returns a hash that identifies the request's `device` value, if that is valid for the user.
-fn known_device(api: &Api, request: &PasswordLogin) -> Option<Digest> {
+/// Creates the `device` value for a client that has logged in as `user`.
+pub(super) async fn new_device(api: &Api, user: &User) -> Result<String, ApiError> {
+    let device = api.keyring.seal(SealPurpose::Cookie, &device_plaintext(user)).await?;
+    Ok(format!("{}.{}", device.key, URL_SAFE_NO_PAD.encode(&device.bytes)))
+}
+
+/// Returns a hash that identifies the request's `device` value, if that is valid for `user`.
+pub(super) fn known_device(
+    api: &Api,
+    request: &PasswordLogin,
+    user: Option<&User>,
+) -> Option<Digest> {
     let (key, bytes) = request.device.as_deref()?.split_once('.')?;
     let sealed = Sealed { key: key.parse().ok()?, bytes: URL_SAFE_NO_PAD.decode(bytes).ok()? };
     let plaintext = api.keyring.open_cached(SealPurpose::Cookie, &sealed).ok()?;
-    let state = api.cluster.state();
-    let user = state.store::<UserSpec>().by_name(DEFAULT_PROJECT, &request.user)?;
-    (plaintext == device_plaintext(user)).then(|| Digest::of(&sealed.bytes))
+    (plaintext == device_plaintext(user?)).then(|| Digest::of(&sealed.bytes))
 }
 
 /// Exchange a refresh token for new tokens.
@@ -343,7 +369,7 @@ async fn confirm(ctx: RequestContext, Json(body): Json<ConfirmLogin>) -> ApiResu
     let state = ctx.read_latest().await?.state;
     let user = state.store::<UserSpec>().require(ctx.caller.user)?;
     let ticket = ctx.api.limits.admit_credential_change(user.meta.id)?;
-    if !password::verify(&ctx.api.keyring, ticket, Some(user), body.password).await? {
+    if !is_password_of(&ctx.api, ticket, user, body.password).await? {
         let error =
             ApiError::new(ProblemCode::Forbidden, "cannot confirm the login: wrong password");
         return Err(error.on("/password", "is wrong"));
@@ -352,6 +378,21 @@ async fn confirm(ctx: RequestContext, Json(body): Json<ConfirmLogin>) -> ApiResu
     // A repeated confirmation is harmless, and without a key no hash of the password is stored.
     let change = ctx.change_with_key(command.into(), None).await?;
     Ok(ApiResponse::empty().after(&change.state))
+}
+
+/// Checks the password of a local user who is logged in, or asks the directory about that of its user.
+pub(super) async fn is_password_of(
+    api: &Api,
+    ticket: HashTicket,
+    user: &User,
+    text: String,
+) -> Result<bool, ApiError> {
+    let (UserKind::Ldap { subject }, Some(directory)) = (&user.spec.kind, &api.ldap) else {
+        return password::verify(&api.keyring, ticket, Some(user), text).await;
+    };
+    let mut session = directory.connect().await?;
+    let Some(entry) = session.find(subject).await? else { return Ok(false) };
+    Ok(session.accepts(&entry, &text).await?)
 }
 
 /// End the login that makes this request.

@@ -63,7 +63,11 @@ enum PendingLogin {
 #[utoipa::path(get, path = "/api/v1/auth/methods",
     responses((status = 200, description = "The login methods", body = LoginMethods)))]
 async fn login_methods(State(api): State<SharedApi>) -> ApiResponse {
-    ApiResponse::ok(&LoginMethods { password: true, oidc: api.oidc.is_some() })
+    ApiResponse::ok(&LoginMethods {
+        password: true,
+        oidc: api.oidc.is_some(),
+        ldap: api.ldap.is_some(),
+    })
 }
 
 /// Begin a browser login at the OIDC provider.

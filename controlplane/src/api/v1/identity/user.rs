@@ -18,6 +18,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::issuer::{require_confirmed, require_permanent};
+use super::login::is_password_of;
 use super::owner::{find_owner, require_unscoped};
 use crate::api::auth::bearer::BearerToken;
 use crate::api::auth::password;
@@ -72,6 +73,7 @@ impl Updatable for UserSpec {
             UserKind::Local => KindInput::Local,
             UserKind::Service => KindInput::Service,
             UserKind::Oidc { .. } => KindInput::Oidc,
+            UserKind::Ldap { .. } => KindInput::Ldap,
         };
         let groups = self.groups.iter().filter_map(|group| group.parse().ok()).collect();
         UserInput { role, kind, groups, disabled: self.disabled }
@@ -145,8 +147,11 @@ fn new_spec(body: &CreateUser) -> Result<UserSpec, ApiError> {
         KindInput::Service => {
             return Err(ApiError::invalid("/password", "a service account cannot have a password"));
         }
-        KindInput::Oidc => {
-            return Err(ApiError::invalid("/spec/kind", "an OIDC user is created by logging in"));
+        KindInput::Oidc | KindInput::Ldap => {
+            return Err(ApiError::invalid(
+                "/spec/kind",
+                "an OIDC or LDAP user is created by logging in",
+            ));
         }
     };
     let mut spec = UserSpec { kind, ..UserSpec::local(None) };
@@ -306,7 +311,7 @@ async fn may_disable_own_totp(api: &Api, user: &User, body: DisableTotp) -> Resu
     let Some(factor) = user.status.confirmed_totp() else { return Ok(true) };
     let ticket = api.limits.admit_credential_change(user.meta.id)?;
     if let Some(text) = body.password {
-        return password::verify(&api.keyring, ticket, Some(user), text).await;
+        return is_password_of(api, ticket, user, text).await;
     }
     let Some(code) = body.code else { return Ok(false) };
     let step = password::totp_step(&api.keyring, user, &code, api.clock.timestamp()).await?;

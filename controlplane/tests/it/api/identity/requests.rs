@@ -128,7 +128,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/users" | "/users/{user}" => manifest(json!({ "role": "viewer" })),
         "/users/{user}/password" | "/auth/confirm" => json!({ "password": password }),
         "/users/{user}/totp" => json!({ "code": "000000" }),
-        "/auth/login" => json!({ "user": "sample", "password": password }),
+        "/auth/login" | "/auth/ldap/login" => json!({ "user": "sample", "password": password }),
         "/auth/refresh" => json!({ "refresh_token": "sample" }),
         "/auth/oidc/device/token" => json!({ "ticket": "sample" }),
         "/alert-rules/{alert-rule}" => {
