@@ -38,7 +38,7 @@ impl HostAuthorizer {
         Self { cluster, blobs, auditor, images: Mutex::default() }
     }
 
-    /// Audits a report that names another site's VM. The state machine ignores that part.
+    /// Audits a report that names another site's VM or volume. That part is never recorded.
     pub(super) fn audit_report(&self, host: HostId, message: &FromAgent) {
         let state = self.cluster.state();
         if let Some(Err(rejection)) = state.host(host).map(|it| state.check_report(it, message)) {

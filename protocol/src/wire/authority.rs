@@ -53,7 +53,7 @@ macro_rules! authority {
 authority! {
     FromAgent {
         Heartbeat | RateMax => Members, "Its own liveness, load and session";
-        Inventory => Members, "Its own capacity, address, volumes, trash and pools. Its labels have no effect";
+        Inventory => Members, "Its own capacity, address, volumes, trash and pools. Its labels, and the volumes of other sites, have no effect";
         Report => Members, "The state of its own VMs, and the leases and takeovers of its site";
         Replicas => Members, "The state of the replicas that it sends or stores";
         LinkDemand => Members, "Its share of its site's bandwidth cap";

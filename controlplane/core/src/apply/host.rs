@@ -120,6 +120,12 @@ impl Transaction<'_> {
         let Some(host) = id.and_then(|id| self.host(id)).filter(|_| !projects.is_empty()) else {
             return Ok(());
         };
+        if let Some(volume) = host.volumes().find(|it| !projects.iter().any(|own| it.is_in(own))) {
+            return Err(conflict!(
+                "cannot reserve {host}: its volume {} belongs to another project; move it first",
+                volume.name
+            ));
+        }
         let mut vms = self.vms_on(host.meta.id).chain(self.replicas_on(host.meta.id));
         match vms.find(|vm| !projects.contains(&vm.meta.project)) {
             Some(vm) => Err(conflict!(

@@ -214,7 +214,7 @@ impl Transaction<'_> {
         entry.is_purging = !part.is_kept && deleted.is_some_and(|deleted| deleted.is_purged);
         if !entry.is_purging {
             if is_named {
-                self.recreate_project(&project);
+                self.recreate_listed_project(&project);
             }
             let text = if part.is_kept {
                 "stays in the trash until it is purged"

@@ -5,6 +5,7 @@
 //! are applied or fail, and calls again. A call visits only the hosts that changed, reported,
 //! are unreachable or are being drained.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -268,10 +269,16 @@ impl FleetController {
     fn new_inventories(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         self.new_inventories.retain(|&host| {
-            let recorded = state.host(host).and_then(|host| host.status.inventory.as_ref());
+            let known = state.host(host);
+            let recorded = known.and_then(|host| host.status.inventory.as_ref());
             let changed = self.inventories.get(&host).filter(|it| Some(*it) != recorded);
-            let Some(inventory) = changed.cloned() else { return false };
-            commands.push(HostCommand::SetInventory { host, inventory }.into());
+            let Some(reported) = changed else { return false };
+            let own = known.map_or(Cow::Borrowed(reported), |it| state.own_inventory(it, reported));
+            if Some(&*own) != recorded {
+                let inventory = own.into_owned();
+                commands.push(HostCommand::SetInventory { host, inventory }.into());
+            }
+            // A volume that was left out appears once the state allows it.
             true
         });
         commands

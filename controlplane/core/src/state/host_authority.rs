@@ -3,16 +3,20 @@
 //! The state machine ignores what a host says about VMs that are not its own. Within a site that also
 //! happens in good faith, around a takeover, so only the ids of other sites count as an offence.
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
+use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::agent::FromAgent;
 use novacron_protocol::wire::call::CallRequest;
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ImageId, VmId};
+use novacron_protocol::{ImageId, Name, VmId, VolumeId};
 
 use super::State;
 use crate::rejection::Rejection;
 use crate::resources::host::Host;
+use crate::store::default_project;
 
 impl State {
     /// The images that `host` may download.
@@ -60,7 +64,7 @@ impl State {
     /// Checks a report of `host`. One with an outdated desired set may name any VM that it once had.
     ///
     /// # Errors
-    /// If the report names a VM of another site.
+    /// If the report names a VM or volume of another site, or a project that the host may not have.
     pub fn check_report(&self, host: &Host, message: &FromAgent) -> Result<(), Rejection> {
         let latest = host.status.generation;
         match message {
@@ -73,8 +77,80 @@ impl State {
             FromAgent::Replicas(replicas) if host.status.accepted == latest => {
                 self.check_vms(host, replicas.iter().map(|replica| replica.vm))
             }
+            FromAgent::Inventory(inventory) => {
+                self.foreign_volumes(host, inventory).into_values().next().map_or(Ok(()), Err)
+            }
             _ => Ok(()),
         }
+    }
+
+    /// Returns `inventory` without the volumes that `host` may not list. It is borrowed if there
+    /// are none.
+    pub(crate) fn own_inventory<'a>(
+        &self,
+        host: &Host,
+        inventory: &'a HostInventory,
+    ) -> Cow<'a, HostInventory> {
+        let (foreign, mut own) = (self.foreign_volumes(host, inventory), Cow::Borrowed(inventory));
+        if !foreign.is_empty() {
+            own.to_mut().volumes.retain(|volume| !foreign.contains_key(&volume.id));
+        }
+        own
+    }
+
+    /// Finds the new volumes in `inventory` that would displace those of another site, or that
+    /// belong to a project which the host does not admit.
+    fn foreign_volumes(
+        &self,
+        host: &Host,
+        inventory: &HostInventory,
+    ) -> BTreeMap<VolumeId, Rejection> {
+        let recorded = host.status.inventory.iter().flat_map(|it| &it.volumes);
+        let recorded = BTreeSet::from_iter(recorded.map(|it| (it.id, &it.pool, &it.project)));
+        let is_new = |it: &&Volume| !recorded.contains(&(it.id, &it.pool, &it.project));
+        let new = Vec::from_iter(inventory.volumes.iter().filter(is_new));
+        if new.is_empty() || !host.is_reconciled() {
+            return BTreeMap::new();
+        }
+        // The disks of a host that is gone may have been built into this one.
+        let is_owner = |other: &&Host| {
+            other.is_reconciled()
+                && other.status.connectivity != Connectivity::Down
+                && !other.is_revoked()
+                && other.site_name() != host.site_name()
+        };
+        let ids = BTreeSet::from_iter(new.iter().map(|volume| volume.id));
+        let listed = self.hosts().flat_map(|other| other.volumes().map(move |it| (it.id, other)));
+        let owners =
+            BTreeMap::from_iter(listed.filter(|(id, other)| ids.contains(id) && is_owner(other)));
+        let offence = |volume: &Volume| {
+            let Volume { id, pool, project, .. } = volume;
+            let user = self.volume_user(*id).filter(|vm| !vm.status.has_been_on(host.meta.id));
+            let owner = owners.get(id).copied().or_else(|| self.host_of(user?).filter(is_owner));
+            // The manager of a shared pool lists the volumes that other hosts have moved there.
+            if owner.is_some_and(|owner| !owner.shares_pool(pool.as_ref())) {
+                return Some(conflict!("volume {id} belongs to another site"));
+            }
+            let project = project.clone().unwrap_or_else(default_project);
+            self.check_volume_host(host, pool.as_ref(), &project).err()
+        };
+        new.into_iter().filter_map(|volume| Some((volume.id, offence(volume)?))).collect()
+    }
+
+    /// Checks that `host` may have a volume of `project` in `pool`.
+    ///
+    /// # Errors
+    /// If the pool is local, and the host is reserved for other projects.
+    pub fn check_volume_host(
+        &self,
+        host: &Host,
+        pool: Option<&Name>,
+        project: &Name,
+    ) -> Result<(), Rejection> {
+        if host.spec.admits(project) || self.is_shared_pool(pool) {
+            return Ok(());
+        }
+        Err(conflict!("{host} takes no volume of project {project}: it is reserved for others"))
     }
 
     fn check_vms(&self, host: &Host, ids: impl IntoIterator<Item = VmId>) -> Result<(), Rejection> {

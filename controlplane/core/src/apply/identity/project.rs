@@ -47,6 +47,14 @@ impl Transaction<'_> {
         self.put(self.new_object(manifest));
     }
 
+    /// Creates the missing project of a volume or trash entry in a host's inventory. Only a restore
+    /// can have lost it; otherwise any host could fill the cluster with projects.
+    pub(crate) fn recreate_listed_project(&mut self, name: &Name) {
+        if self.last_restore.is_some() || self.is_from_0_2 {
+            self.recreate_project(name);
+        }
+    }
+
     /// Creates the project of a VM or volume that a host reports, if it is missing, as after a
     /// restore from an older backup. The project gets no bindings and no quota.
     pub(crate) fn recreate_project(&mut self, name: &Name) {
@@ -104,7 +112,7 @@ impl Transaction<'_> {
     pub(crate) fn observe_volumes(&mut self, volumes: &[Volume]) {
         for volume in volumes {
             if let Some(name) = &volume.project {
-                self.recreate_project(name);
+                self.recreate_listed_project(name);
             }
             let name = volume.project.as_ref().map_or(DEFAULT_PROJECT, Name::as_str);
             let Some(project) = self.project(name) else { continue };

@@ -145,6 +145,7 @@ impl Transaction<'_> {
         if owner.status.deleted.contains(&id) {
             return refuse("it is being deleted".to_owned());
         }
+        self.check_volume_host(copier, to, &project)?;
         to.map_or(Ok(()), |pool| self.check_pool_space(&project, pool, volume.size))?;
         if let Some(pool) = from.iter().chain(to).find(|pool| !copier.can_use_pool(pool)) {
             return refuse(format!("{copier} cannot use pool {pool}"));

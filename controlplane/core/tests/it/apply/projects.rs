@@ -227,8 +227,11 @@ fn removed_vcpus_count_while_the_guest_has_them() {
 }
 
 #[test]
-fn reported_volume_recreates_its_missing_project() {
+fn reported_volume_recreates_its_missing_project_only_after_a_restore() {
     let mut lab = lab_with(Quota::default());
+    report_volume(&mut lab, 59, "invented");
+    assert!(lab.state.project("invented").is_none());
+    let mut lab = crate::restore::restored(&lab.state);
     report_volume(&mut lab, 60, "lost");
     let project = lab.state.project("lost").unwrap().meta.id;
     assert_eq!(

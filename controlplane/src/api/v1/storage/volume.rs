@@ -287,7 +287,7 @@ fn host_for<'a>(
     }
 }
 
-/// Checks that the pool on `host` has `additional` bytes free.
+/// Checks that the pool on `host` has `additional` bytes free for the request's project.
 fn check_capacity(
     ctx: &RequestContext,
     host: &Host,
@@ -297,8 +297,9 @@ fn check_capacity(
     let (name, infeasible) =
         (&host.meta.name, |detail| ApiError::new(ProblemCode::Infeasible, detail));
     let location = pool.map(|pool| format!(" in pool {pool}")).unwrap_or_default();
+    let state = ctx.api.cluster.state();
+    state.check_volume_host(host, pool, ctx.project())?;
     if let Some(pool) = pool {
-        let state = ctx.api.cluster.state();
         state.check_pool_space(ctx.project(), pool, additional)?;
         if state.is_shared_pool(Some(pool)) {
             let is_ready = host.pool_health(pool) == Some(PoolHealth::Ready);
@@ -313,7 +314,7 @@ fn check_capacity(
     }
     let free = host.free_disk(pool, &host.status.allocated, None);
     if additional > free {
-        let detail = match ctx.sees_hosts(&ctx.api.cluster.state()) {
+        let detail = match ctx.sees_hosts(&state) {
             true => format!("host {name} has {free} of disk free{location}"),
             false => format!("host {name} has too little free disk{location}"),
         };
