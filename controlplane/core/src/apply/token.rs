@@ -9,6 +9,7 @@ use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::token::{Token, TokenSpec};
+use crate::resources::user::User;
 use crate::store::Manifest;
 
 impl Lifecycle for TokenSpec {
@@ -61,5 +62,26 @@ impl Lifecycle for TokenSpec {
         tx.resources.tokens.remove(token.meta.id);
         tx.emit(EventKind::TokenRevoked, ResourceId::Token(token.meta.id), "join token revoked");
         Ok(Outcome::Done)
+    }
+}
+
+impl Transaction<'_> {
+    /// Revokes the usable join and peer tokens that `issuer` has created and may have kept.
+    pub(super) fn revoke_tokens_issued_by(&mut self, issuer: &User) -> Result<(), Rejection> {
+        if self.is_from_0_2 {
+            return Ok(());
+        }
+        let owner = Some(issuer.meta.name.clone());
+        let issued = self.resources.tokens.iter().filter(|token| {
+            token.meta.owner == owner && token.uses_left() > 0 && !token.is_expired(self.clock)
+        });
+        for token in Vec::from_iter(issued.cloned()) {
+            TokenSpec::delete(self, &token)?;
+        }
+        let issued = self.resources.peer_tokens.iter().filter(|token| token.meta.owner == owner);
+        for token in Vec::from_iter(issued.cloned()) {
+            self.delete(&token);
+        }
+        Ok(())
     }
 }

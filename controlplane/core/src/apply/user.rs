@@ -27,6 +27,7 @@ impl Lifecycle for UserSpec {
         }
         let summary = if new.spec.disabled {
             tx.remove_logins(new.id, |_| true);
+            tx.revoke_tokens_issued_by(old)?;
             "it is disabled".to_owned()
         } else if let Some(role) = new.spec.role {
             format!("its role is {role}")
@@ -38,6 +39,7 @@ impl Lifecycle for UserSpec {
 
     fn delete(tx: &mut Transaction<'_>, user: &User) -> ApplyResult {
         tx.check_not_last_admin(user, "deleted")?;
+        tx.revoke_tokens_issued_by(user)?;
         Ok(tx.delete_user(user))
     }
 }

@@ -1,21 +1,25 @@
 //! Tests of the rules for logins, API tokens and signing keys.
 
-use novacron_controlplane_core::command::{LoginCommand, LoginProof, Manifest, NewLogin, NewUser};
+use novacron_controlplane_core::command::{
+    ClusterCommand, LoginCommand, LoginProof, Manifest, NewLogin, NewUser,
+};
 use novacron_controlplane_core::outcome::ApplyResult;
+use novacron_controlplane_core::resources::federation::peer::{PeerClusterSpec, PeerTokenSpec};
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::api_token::ApiTokenSpec;
 use novacron_controlplane_core::resources::identity::login::{
     ACCESS_TOKEN_TTL, AccessTokenKey, CONFIRMATION_TTL, EXTERNAL_LOGIN_TTL, LOGIN_CODE_TTL,
     LoginSpec, PASSWORD_LOGIN_TTL, RefreshDigests,
 };
+use novacron_controlplane_core::resources::user::UserSpec;
 use novacron_controlplane_core::state::credentials::CredentialError;
-use novacron_controlplane_core::{Command, Envelope, RejectionCode};
+use novacron_controlplane_core::{Actor, Command, Envelope, RejectionCode};
 use novacron_protocol::identity::access::TokenScope;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::LOGINS_PER_USER_MAX;
 use novacron_protocol::{Digest, Millis, ObjectId, UserId};
 
-use crate::fixture::{Fixture, SECRET, code, id, name};
+use crate::fixture::{Fixture, SECRET, code, id, name, new_token, redemption};
 
 const FIRST: RefreshDigests =
     RefreshDigests { family: Digest([1; 32]), single_use: Digest([2; 32]) };
@@ -200,4 +204,32 @@ fn oidc_login_is_confirmed_only_at_its_start() {
     assert!(is_confirmed(&lab, 1, Millis(0)) && !is_confirmed(&lab, 1, CONFIRMATION_TTL));
     let confirm = LoginCommand::Confirm { login: object(1), revision: 0 };
     assert_eq!(code(lab.apply(confirm)), RejectionCode::Conflict);
+}
+
+#[test]
+fn join_and_peer_tokens_end_when_their_issuer_is_disabled_or_deleted() {
+    let ann = Manifest::new(UserId::from_uuid(id(40)), name("ann"), UserSpec::local(None));
+    let mut disabled = ann.clone();
+    disabled.spec.disabled = true;
+    for removal in [Command::update(disabled, None), Command::delete::<UserSpec>(ann.id, None)] {
+        let mut lab = Fixture::new();
+        lab.apply(Command::create(ann.clone())).unwrap();
+        let (hers, other) = (new_token(41, lab.now), new_token(42, lab.now));
+        let (actor, issue) =
+            (Actor::User { id: ann.id, name: name("ann") }, Command::create(hers.clone()));
+        lab.apply_envelope(Envelope::from_actor(lab.clock(), actor.clone(), issue)).unwrap();
+        lab.apply(Command::create(other.clone())).unwrap();
+        let grant = PeerClusterSpec {
+            projects: [name("default")].into(),
+            role: name("viewer"),
+            accept_migrations: false,
+        };
+        let spec = PeerTokenSpec { grant, secret: SECRET, expires_at: hers.spec.expires_at };
+        let issue = Command::create(Manifest::new(hers.id, name("west"), spec));
+        lab.apply_envelope(Envelope::from_actor(lab.clock(), actor, issue)).unwrap();
+        lab.apply(removal).unwrap();
+        assert!(lab.state.store::<PeerTokenSpec>().get(hers.id).is_none());
+        assert!(lab.apply(ClusterCommand::Redeem(redemption(hers.id, 1))).is_err());
+        lab.apply(ClusterCommand::Redeem(redemption(other.id, 1))).unwrap();
+    }
 }
