@@ -179,9 +179,7 @@ fn blocked_vms_are_listed_after_all_others_have_migrated() {
     put(&mut lab, 3, VmState::Paused);
     let mut picky = crate::fixture::new_vm(4, "picky");
     picky.spec.host_labels = Labels::from_pairs(["rack=a"]).unwrap();
-    let mut first = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
-    first.labels = picky.spec.host_labels.clone();
-    lab.apply(HostCommand::SetInventory { host: host(1), inventory: first }).unwrap();
+    lab.label(1, ["rack=a"]);
     lab.apply(VmCommand::Create(picky)).unwrap();
     put(&mut lab, 4, VmState::Running);
     // The operation that created the paused VM is still unfinished, and the host drain would wait
