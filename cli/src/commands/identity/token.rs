@@ -43,7 +43,7 @@ pub(crate) enum TokenCommand {
         #[arg(long)]
         site: Option<Name>,
         /// Give the hosts that join this label; repeat for more
-        #[arg(long = "label", value_name = "KEY=VALUE")]
+        #[arg(short = 'l', long = "label", value_name = "KEY=VALUE")]
         labels: Vec<String>,
         /// Let the hosts that join run only the VMs of this project; repeat for more
         #[arg(long = "allow-project", value_name = "PROJECT")]
