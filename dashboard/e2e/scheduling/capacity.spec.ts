@@ -16,7 +16,7 @@ test("an HA VM has a standby host and a cost", { tag: "@long" }, async ({ admin,
   writeFileSync(info.outputPath("capacity.yaml"), MANIFESTS);
   await fleet.cli(`apply -f ${info.outputPath("capacity.yaml")}`);
   try {
-    await fleet.createVm("with-ha", "--ha=recreate");
+    await fleet.createVm("with-ha", "--ha=recreate", "--across-sites");
     const { host } = await fleet.json<{ host: { name: string } }>("vm show with-ha");
     await admin.goto("/scheduling/capacity");
     await expect(admin.getByText("Capacity is reserved for 1 of 1 HA VM")).toBeVisible();

@@ -6,7 +6,7 @@ test("a recommended move is applied", { tag: "@long" }, async ({ admin, fleet })
   const click = (name: string) => admin.getByRole("button", { name, exact: true }).click();
   const hostOfVm = async () =>
     ((await fleet.json("vm show evicted")) as { host: { name: string } }).host.name;
-  await fleet.cli("vm create evicted --image shell --memory 128MiB");
+  await fleet.cli("vm create evicted --image shell --memory 128MiB --across-sites");
   const from = await hostOfVm();
   await fleet.cli(`host taint ${from} retired`);
 
