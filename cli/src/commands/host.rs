@@ -154,7 +154,7 @@ pub(crate) enum HostCommand {
     /// Prints a join token, unless the machine has rejoined already. Each VM whose disks it lacks
     /// then starts from its newest replica or backup. Make sure that the old machine stays off.
     Replace(replace::ReplaceArgs),
-    /// Lock a stolen or compromised host out at once, and list what it had access to
+    /// Lock a stolen or compromised host out at once, and list the resources exposed to it
     ///
     /// Its HA VMs fail over as in a network partition. It keeps its other VMs until you replace or
     /// delete it. Repeat the command to see the list again.

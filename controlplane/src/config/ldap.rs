@@ -51,7 +51,7 @@ impl Default for LdapConfig {
 }
 
 impl LdapConfig {
-    /// Returns the first invalid key, and what is wrong with it.
+    /// Returns the first invalid key and its error message.
     pub(super) fn check(&self) -> Result<(), (&'static str, &'static str)> {
         let is_url = |url: &String| {
             url.parse().is_ok_and(|uri: Uri| {

@@ -1,4 +1,4 @@
-//! `novacron host revoke`: shows what a revoked host had access to.
+//! `novacron host revoke`: lists the resources exposed to a revoked host.
 
 use std::fmt::Write as _;
 
@@ -22,7 +22,7 @@ pub(super) fn report(invocation: &Invocation, revoked: &JsonResponse<HostRevocat
     }
     let name = &host.meta.name;
     let mut text = format!("{name} is revoked\n\n");
-    text += &invocation.output.table_or(&table, "it had access to nothing that you may read");
+    text += &invocation.output.table_or(&table, "no exposed resources are visible to you");
     if *omitted > 0 {
         let _ = writeln!(text, "and {omitted} object(s) that you may not read");
     }

@@ -1,4 +1,4 @@
-// Locks a host out, and lists what it had access to.
+// Locks a host out, and lists the resources exposed to it.
 
 import { useState } from "react";
 import { api, type Schema, unwrap } from "~/api";
@@ -27,7 +27,7 @@ export function RevokeDialog({ host, onClose }: HostDialogProps) {
       >
         <p>
           The host is locked out at once, and needs a new join token to return. Its
-          high-availability VMs fail over. You then see what it had access to.
+          high-availability VMs fail over. The exposed resources are then listed.
         </p>
       </ConfirmDialog>
     );
@@ -40,10 +40,10 @@ export function RevokeDialog({ host, onClose }: HostDialogProps) {
       footer={<Button onClick={onClose}>Done</Button>}
     >
       <Table
-        label="What the host had access to"
+        label="Exposed resources"
         rows={revoked.exposed}
         rowKey={(it) => `${it.kind}/${it.project}/${it.name}`}
-        empty={<EmptyState title="It had access to nothing that you may read" />}
+        empty={<EmptyState title="No exposed resources are visible to you" />}
         columns={[
           { header: "Kind", width: 120, cell: (it) => it.kind },
           {

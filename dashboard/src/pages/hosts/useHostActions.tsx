@@ -100,7 +100,7 @@ export function useHostActions() {
           : connected && "The host is connected",
       },
       {
-        label: host.revoked_at ? "Show what it had access to" : "Revoke",
+        label: host.revoked_at ? "Show exposed resources" : "Revoke",
         needs: ["delete", "hosts"],
         danger: !host.revoked_at,
         onSelect: open(RevokeDialog),

@@ -18,13 +18,13 @@ use crate::api::http::{ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
 use crate::api::v1::view;
 
-/// Lock a host out at once, and list what it had access to.
+/// Lock a host out at once, and list the resources exposed to it.
 ///
 /// The members and the hosts that work with it close its sessions and refuse all its certificates.
 /// Its HA VMs fail over as in a network partition. It keeps its other VMs, and can rejoin with a new
 /// token. Repeating the request returns the list again.
 #[utoipa::path(post, path = "/api/v1/hosts/{host}/revoke",
-    responses((status = 200, description = "The host, and what it had access to", body = HostRevocation)))]
+    responses((status = 200, description = "The host and its exposed resources", body = HostRevocation)))]
 pub(super) async fn revoke(ctx: RequestContext) -> ApiResult {
     let change = ctx.change_target::<HostSpec>(|host| HostCommand::Revoke { host }.into()).await?;
     let (state, mut exposed, mut omitted) = (&change.state, Vec::new(), 0);
