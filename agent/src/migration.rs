@@ -3,7 +3,7 @@
 //! ```text
 //!   source host                                          destination host
 //!   MigrationSource ──prepare, hand over───────────────> MigrationDestination ──> event loop
-//!   libvirtd ──control──┐                              ┌──> libvirtd
+//!   libvirtd ──control──┐                              ┌──> gateway ──> libvirtd
 //!   QEMU ─────memory────┼──> channels of one session ──┼──> QEMU
 //!   QEMU ─────disks─────┘                              └──> QEMU
 //! ```
@@ -14,7 +14,8 @@
 mod cache;
 mod destination;
 mod estimate;
-mod prepare_reply;
+mod file_gate;
+mod gateway;
 mod probe;
 mod snapshots;
 mod socket_dir;

@@ -1,5 +1,5 @@
-//! Binds a domain to host CPUs, NUMA nodes and hugepages, and rewrites that binding for a migration
-//! destination. See "CPU Tuning" and "NUMA Node Tuning" in libvirt's "Domain XML format".
+//! Binds a domain to host CPUs, NUMA nodes and hugepages. See "CPU Tuning" and "NUMA Node Tuning" in
+//! libvirt's "Domain XML format".
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::scheduling::dedicated::{
@@ -7,12 +7,11 @@ use novacron_protocol::scheduling::dedicated::{
 };
 use novacron_protocol::wire::desired::DesiredVm;
 use roxmltree::{Document, Node};
-use serde::{Deserialize, Serialize};
 
-use super::xml::{XmlWriter, element};
+use super::xml::{XmlWriter, element, elements};
 
 /// The host CPUs and memory that a domain may use. The default leaves the choice to the kernel.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostBinding {
     /// The CPUs for all threads that are not in `vcpus`. `None` if the host dedicates no CPUs.
     pub shared_cpus: Option<CpuSet>,
@@ -22,9 +21,6 @@ pub struct HostBinding {
     pub nodes: Vec<u16>,
     pub hugepages: Option<HugepageSize>,
 }
-
-/// Key under which a migration destination reports its binding, next to its storage paths.
-const ENTRY: &str = "host-binding";
 
 impl HostBinding {
     /// Resolves the assignment of `vm` on a host with the given `inventory`.
@@ -56,16 +52,6 @@ impl HostBinding {
         }
     }
 
-    /// Encodes this binding as a key-value pair for the migration source.
-    pub(crate) fn to_entry(&self) -> (String, String) {
-        (ENTRY.to_owned(), serde_json::to_string(self).expect("a binding contains no maps"))
-    }
-
-    /// Finds the binding among the key-value pairs from a migration destination.
-    pub(crate) fn from_entries(entries: &[(String, String)]) -> Option<Self> {
-        serde_json::from_str(&entries.iter().find(|(key, _)| key == ENTRY)?.1).ok()
-    }
-
     /// Renders the `vcpu` element of a domain with `max` vCPUs, of which `current` are online.
     pub(super) fn render_vcpu(&self, xml: &mut XmlWriter, current: Option<&str>, max: &str) {
         let shared = self.shared_cpus.as_ref().map(CpuSet::to_string);
@@ -90,6 +76,10 @@ impl HostBinding {
             self.render_memory_node(xml, cell, *node);
         }
         xml.close("numatune");
+        self.render_hugepages(xml);
+    }
+
+    fn render_hugepages(&self, xml: &mut XmlWriter) {
         if let Some(size) = self.hugepages {
             xml.open("memoryBacking", &[]);
             xml.open("hugepages", &[]);
@@ -123,40 +113,27 @@ impl HostBinding {
         xml.close("numa");
     }
 
-    /// Replaces the host CPUs and nodes in the `xml` of a domain or snapshot with this binding's.
-    pub(super) fn rewrite(&self, xml: &str) -> Result<String, roxmltree::Error> {
-        let document = Document::parse(xml)?;
-        let (mut out, mut done) = (String::with_capacity(xml.len()), 0);
-        for old in document.descendants() {
-            if let Some(new) = self.replacement(old).filter(|_| old.range().start >= done) {
-                out += &xml[done..old.range().start];
-                out += new.trim_end();
-                done = old.range().end;
-            }
+    /// Renders the counterpart of a migrating guest's `cputune`, `numatune` or `memoryBacking`. It binds
+    /// only the vCPUs and nodes that `theirs` does, because the guest may predate a change of its spec.
+    pub(super) fn render_like(&self, xml: &mut XmlWriter, theirs: Node<'_, '_>) {
+        if element(theirs, "hugepages").is_some() {
+            return self.render_hugepages(xml);
         }
-        Ok(out + &xml[done..])
-    }
-
-    fn replacement(&self, old: Node<'_, '_>) -> Option<String> {
-        let index = |name: &str| old.attribute(name)?.parse::<usize>().ok();
-        let mut xml = XmlWriter::default();
-        match (old.parent()?.tag_name().name(), old.tag_name().name()) {
-            ("domain" | "inactiveDomain", "vcpu")
-                if self.shared_cpus.is_some() || old.has_attribute("cpuset") =>
+        let tag = theirs.tag_name().name();
+        xml.open(tag, &[]);
+        for part in elements(theirs) {
+            let index = |name: &str| part.attribute(name)?.parse::<usize>().ok();
+            if let Some((vcpu, cpus)) = index("vcpu").and_then(|at| Some((at, self.vcpus.get(at)?)))
             {
-                self.render_vcpu(&mut xml, old.attribute("current"), old.text()?);
+                render_pin(xml, vcpu, cpus);
             }
-            ("cputune", "vcpupin") => {
-                let vcpu = index("vcpu")?;
-                render_pin(&mut xml, vcpu, self.vcpus.get(vcpu)?);
+            if let Some((cell, node)) =
+                index("cellid").and_then(|at| Some((at, self.nodes.get(at)?)))
+            {
+                self.render_memory_node(xml, cell, *node);
             }
-            ("numatune", "memnode") => {
-                let cell = index("cellid")?;
-                self.render_memory_node(&mut xml, cell, *self.nodes.get(cell)?);
-            }
-            _ => return None,
         }
-        Some(xml.into_text())
+        xml.close(tag);
     }
 
     /// Whether the domain in the snapshot `xml` has this binding's vCPU pins, nodes and page size.

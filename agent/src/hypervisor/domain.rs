@@ -193,6 +193,11 @@ impl DomainSpec {
 }
 
 impl DomainDisk {
+    /// Whether a migration transfers the disk's data.
+    pub fn is_copied(&self) -> bool {
+        self.kind == DiskKind::Writable && !self.is_shared
+    }
+
     /// Creates the cloud-init seed disk. Its target is `vdz`, which no other disk can have.
     pub fn seed(path: PathBuf) -> Self {
         Self {

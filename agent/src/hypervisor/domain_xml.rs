@@ -4,14 +4,16 @@ mod pci;
 pub(crate) mod source;
 mod tuning;
 
-use novacron_protocol::Name;
+use std::path::Path;
+
 use novacron_protocol::limits::VCPUS_WITHOUT_IOMMU_MAX;
 use novacron_protocol::vm::{
     BootDevice, CPU_MODES, Chipset, DiskBus, DisplayKind, IoLimits, ScsiController, VideoModel,
     serial_of,
 };
+use novacron_protocol::{Generation, Name, VmId};
 
-use super::domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, NicLink};
+use super::domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use super::xml::{Attributes, XmlWriter};
 use pci::PciAddress;
 
@@ -37,12 +39,7 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     xml.open("domain", &[("type", domain_type.as_str())]);
     xml.leaf("uuid", &[], &id);
     xml.leaf("name", &[], spec.name.as_str());
-    xml.open("metadata", &[]);
-    xml.open("novacron:vm", &[("xmlns:novacron", NAMESPACE)]);
-    xml.leaf("novacron:id", &[], &id);
-    xml.leaf(REVISION, &[], &spec.revision.to_string());
-    xml.close("novacron:vm");
-    xml.close("metadata");
+    render_metadata(&mut xml, spec.vm, spec.revision);
     let unit = [("unit", "b")];
     xml.leaf("memory", &unit, &spec.memory_max.max(spec.memory).0.to_string());
     if spec.memory_max > spec.memory {
@@ -64,9 +61,7 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
         tuning::render_timers(&mut xml, spec, hyperv);
     }
     xml.close("clock");
-    xml.leaf("on_poweroff", &[], "destroy");
-    xml.leaf("on_reboot", &[], "restart");
-    xml.leaf("on_crash", &[], "destroy");
+    render_lifecycle(&mut xml);
     if spec.chipset() != Chipset::Virt {
         // Desktop guests suspend when idle, which takes them off the network.
         xml.open("pm", &[]);
@@ -77,6 +72,21 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     render_devices(&mut xml, spec);
     xml.close("domain");
     xml.into_text()
+}
+
+pub(super) fn render_metadata(xml: &mut XmlWriter, vm: VmId, revision: Generation) {
+    xml.open("metadata", &[]);
+    xml.open("novacron:vm", &[("xmlns:novacron", NAMESPACE)]);
+    xml.leaf("novacron:id", &[], &vm.to_string());
+    xml.leaf(REVISION, &[], &revision.to_string());
+    xml.close("novacron:vm");
+    xml.close("metadata");
+}
+
+pub(super) fn render_lifecycle(xml: &mut XmlWriter) {
+    xml.leaf("on_poweroff", &[], "destroy");
+    xml.leaf("on_reboot", &[], "restart");
+    xml.leaf("on_crash", &[], "destroy");
 }
 
 /// Renders the XML for an internal snapshot of all writable disks and, if the domain is active, its
@@ -114,13 +124,17 @@ fn render_boot(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) 
         xml.leaf("nvram", &[], &nvram.to_string_lossy());
     }
     if let Some(boot) = &spec.kernel {
-        xml.leaf("kernel", &[], &boot.kernel.to_string_lossy());
-        if let Some(initrd) = &boot.initrd {
-            xml.leaf("initrd", &[], &initrd.to_string_lossy());
-        }
-        xml.leaf("cmdline", &[], &boot.cmdline);
+        render_kernel(xml, boot);
     }
     xml.close("os");
+}
+
+pub(super) fn render_kernel(xml: &mut XmlWriter, boot: &KernelBoot) {
+    xml.leaf("kernel", &[], &boot.kernel.to_string_lossy());
+    if let Some(initrd) = &boot.initrd {
+        xml.leaf("initrd", &[], &initrd.to_string_lossy());
+    }
+    xml.leaf("cmdline", &[], &boot.cmdline);
 }
 
 /// Returns the boot priority, from 1, of device number `index` of a `kind`. Returns `None` if the
@@ -216,7 +230,7 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     pci::render_host_devices(xml, spec);
     if let Some(log) = &spec.console_log {
         xml.open("serial", &[("type", "pty")]);
-        xml.empty("log", &[("file", &log.to_string_lossy()), ("append", "on")]);
+        render_console_log(xml, log);
         xml.empty("target", &[("port", "0")]);
         xml.close("serial");
     }
@@ -234,9 +248,7 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     if spec.platform.tpm {
         let model = if spec.chipset() == Chipset::Virt { "tpm-tis" } else { "tpm-crb" };
         xml.open("tpm", &[("model", model)]);
-        // Without this attribute, libvirt 9.0 deletes the TPM state when the domain is undefined.
-        let keep_state = ("persistent_state", "yes");
-        xml.empty("backend", &[("type", "emulator"), ("version", "2.0"), keep_state]);
+        render_tpm_backend(xml);
         xml.close("tpm");
     }
     if needs_iommu(spec) {
@@ -247,10 +259,34 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     tuning::render_devices(xml, spec);
     // Without an entropy source, key generation stalls the guest's first boot.
     xml.open("rng", &[("model", "virtio")]);
-    xml.leaf("backend", &[("model", "random")], "/dev/urandom");
+    render_rng_backend(xml);
     PciAddress::RNG.render(xml);
     xml.close("rng");
     xml.close("devices");
+}
+
+pub(super) fn render_console_log(xml: &mut XmlWriter, log: &Path) {
+    xml.empty("log", &[("file", &log.to_string_lossy()), ("append", "on")]);
+}
+
+pub(super) fn render_tpm_backend(xml: &mut XmlWriter) {
+    // Without this attribute, libvirt 9.0 deletes the TPM state when the domain is undefined.
+    let keep_state = ("persistent_state", "yes");
+    xml.empty("backend", &[("type", "emulator"), ("version", "2.0"), keep_state]);
+}
+
+pub(super) fn render_rng_backend(xml: &mut XmlWriter) {
+    xml.leaf("backend", &[("model", "random")], "/dev/urandom");
+}
+
+/// Renders a display without a listening socket. Clients are passed in through libvirt.
+pub(super) fn render_graphics(xml: &mut XmlWriter, kind: &str) {
+    let mut attributes = vec![("type", kind)];
+    // The share policy keeps a client that asks for exclusive access from disconnecting others.
+    attributes.extend((kind == "vnc").then_some(("sharePolicy", "ignore")));
+    xml.open("graphics", &attributes);
+    xml.empty("listen", &[("type", "none")]);
+    xml.close("graphics");
 }
 
 fn render_pci_device(
@@ -322,11 +358,7 @@ fn render_scsi_controller(xml: &mut XmlWriter, spec: &DomainSpec, address: PciAd
 
 fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
     let chipset = spec.chipset();
-    // VNC has no listening socket; clients are passed in through libvirt.
-    // The share policy keeps a client that asks for exclusive access from disconnecting others.
-    xml.open("graphics", &[("type", "vnc"), ("sharePolicy", "ignore")]);
-    xml.empty("listen", &[("type", "none")]);
-    xml.close("graphics");
+    render_graphics(xml, "vnc");
     xml.open("video", &[]);
     xml.empty("model", &[("type", spec.platform.video.map_or(VIDEO, VideoModel::as_str))]);
     if chipset == Chipset::Virt {
@@ -404,7 +436,7 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
             disk.pci_slot.or(Some(pci::seed_slot(spec)))
         }
     };
-    source::render(xml, &disk.location, disk.is_shared);
+    source::render(xml, disk);
     render_target(xml, disk.bus, disk.slot, spec);
     if let Some(slot) = pci_slot {
         PciAddress::of_slot(spec.chipset(), slot).render(xml);
@@ -416,15 +448,19 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
     {
         xml.leaf("serial", &[], serial_of(name));
     }
-    if disk.limits != IoLimits::default() {
+    render_limits(xml, disk.limits);
+    render_boot_priority(xml, boot);
+    xml.close("disk");
+}
+
+pub(super) fn render_limits(xml: &mut XmlWriter, limits: IoLimits) {
+    if limits != IoLimits::default() {
         xml.open("iotune", &[]);
-        for (name, value) in iotune(disk.limits) {
+        for (name, value) in iotune(limits) {
             xml.leaf(name, &[], &value.to_string());
         }
         xml.close("iotune");
     }
-    render_boot_priority(xml, boot);
-    xml.close("disk");
 }
 
 /// Converts `limits` to libvirt's `iotune` settings, in which 0 means unlimited.
@@ -463,14 +499,8 @@ fn render_target(xml: &mut XmlWriter, bus: DiskBus, slot: u8, spec: &DomainSpec)
     }
 }
 
-/// Renders an `interface` element on `link`, with the XML in `parts` as additional children.
-pub(crate) fn nic_on(link: &NicLink, parts: &str) -> String {
-    let mut xml = XmlWriter::default();
-    open_nic(&mut xml, link);
-    format!("{}{parts}</interface>", xml.into_text())
-}
-
-fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
+/// Opens an `interface` element on `link`.
+pub(super) fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
     let (kind, source) = match link {
         NicLink::Bridge(bridge) | NicLink::OpenVswitch(bridge) => {
             ("bridge", Some(("bridge", bridge.as_str())))
@@ -491,17 +521,21 @@ fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
     }
 }
 
+pub(super) fn render_vlan(xml: &mut XmlWriter, vlan: Option<u16>) {
+    if let Some(vlan) = vlan {
+        xml.open("vlan", &[]);
+        xml.empty("tag", &[("id", &vlan.to_string())]);
+        xml.close("vlan");
+    }
+}
+
 fn render_nic(xml: &mut XmlWriter, nic: &DomainNic, spec: &DomainSpec, boot: Option<usize>) {
     open_nic(xml, &nic.link);
     if let NicLink::Managed { mtu, .. } = &nic.link {
         xml.empty("mtu", &[("size", &mtu.to_string())]);
     }
     xml.empty("mac", &[("address", &nic.mac.to_string())]);
-    if let Some(vlan) = nic.vlan {
-        xml.open("vlan", &[]);
-        xml.empty("tag", &[("id", &vlan.to_string())]);
-        xml.close("vlan");
-    }
+    render_vlan(xml, nic.vlan);
     xml.empty("model", &[("type", nic.model.as_str())]);
     tuning::render_nic_driver(xml, nic, spec);
     render_boot_priority(xml, boot);
@@ -545,12 +579,11 @@ impl DomainType {
 mod tests {
     use super::*;
     use crate::disk::DiskLocation;
-    use crate::hypervisor::KernelBoot;
     use crate::hypervisor::binding::HostBinding;
     use novacron_protocol::scheduling::dedicated::{HugepageSize, PciDevice};
     use novacron_protocol::storage::pool::DiskCache;
     use novacron_protocol::vm::{HardwareVersion, NicModel, OsProfile, VmSpec};
-    use novacron_protocol::{ByteCount, Generation, VcpuCount, VmId};
+    use novacron_protocol::{ByteCount, VcpuCount};
 
     fn id() -> VmId {
         "0191e7a0-0000-7000-8000-000000000001".parse().unwrap()
@@ -629,21 +662,6 @@ mod tests {
         assert!(spec.binding.matches_snapshot(&snapshot), "{snapshot}");
         assert!(!bound("0-1", ["3", "9"], [0, 1]).binding.matches_snapshot(&snapshot));
         assert!(!HostBinding::default().matches_snapshot(&snapshot));
-    }
-
-    #[test]
-    fn rewritten_binding_equals_a_definition_for_the_destination() {
-        let binding = HostBinding { shared_cpus: "0-1".parse().ok(), ..HostBinding::default() };
-        let confined = DomainSpec { binding, ..spec() };
-        for (here, there) in [
-            (bound("0-1", ["2", "9"], [0, 1]), bound("4", ["7", "5"], [3, 2])),
-            (confined.clone(), spec()),
-            (spec(), confined),
-        ] {
-            let received = HostBinding::from_entries(&[there.binding.to_entry()]).unwrap();
-            let rewritten = received.rewrite(&render(&here, DomainType::Kvm)).unwrap();
-            assert_eq!(rewritten, render(&there, DomainType::Kvm));
-        }
     }
 
     #[test]

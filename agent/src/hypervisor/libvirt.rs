@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 
 use connection::Connection;
 use copy::CopyPauses;
+pub(crate) use migration::targets_of;
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_daemon::trace;

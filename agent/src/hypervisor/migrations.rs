@@ -13,9 +13,7 @@ use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::vm::VmSnapshot;
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
-use super::binding::HostBinding;
-use super::nic_mapping::NicMoves;
-use super::{DiskKind, DomainDisk, HypervisorResult, NicLink};
+use super::{DomainDisk, HypervisorResult, NicLink};
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskCopy, DiskLocation, StorageResult};
 
@@ -121,9 +119,6 @@ pub trait MigrationDriver: Send + Sync {
     /// Restores the result of [`Self::export_snapshots`]. Idempotent.
     fn redefine_snapshots(&self, vm: VmId, all: &[SnapshotMetadata]) -> HypervisorResult<()>;
 
-    /// Rewrites the paths and networks in a snapshot's `xml` for the migration destination.
-    fn relocate_snapshot(&self, xml: &str, route: &MigrationRoute) -> HypervisorResult<String>;
-
     /// Resolves `link` to a bridge or libvirt network on this host, so that a guest migrating here
     /// can attach its NIC. Starts the libvirt network if needed.
     fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink>;
@@ -160,16 +155,10 @@ pub struct MigrationRoute {
     /// [`MigrationSocket::as_str`] gives their file names. The directory has the same path on the
     /// source and the destination, because libvirt uses the same socket URI on both.
     pub dir: PathBuf,
-    /// Pairs of a path on the migration source and the corresponding path on the destination.
-    pub path_map: Vec<(String, String)>,
-    /// The bridges or networks to which the NICs attach on the migration destination.
-    pub nics: NicMoves,
-    /// The guest's host CPUs and NUMA nodes on the destination.
-    pub binding: HostBinding,
+    /// Each file of an adopted disk, with the link to it. The destination knows a disk by that name.
+    pub links: Vec<(String, String)>,
     /// The disks in the VM's spec. The migration is rejected if the guest's live disks differ.
     pub disks: Vec<DomainDisk>,
-    /// The disks in shared pools, which the destination opens in place.
-    pub shared: Vec<DiskLocation>,
     /// Number of parallel (multifd) connections for guest memory, or `None` to use only QEMU's main
     /// migration connection.
     pub multifd: Option<NonZeroU8>,
@@ -178,8 +167,7 @@ pub struct MigrationRoute {
 impl MigrationRoute {
     /// Returns the disks whose data the migration transfers.
     pub fn copied_disks(&self) -> impl Iterator<Item = &DomainDisk> {
-        let writable = self.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
-        writable.filter(|disk| !self.shared.contains(&disk.location))
+        self.disks.iter().filter(|disk| disk.is_copied())
     }
 
     pub fn socket(&self, socket: MigrationSocket) -> PathBuf {

@@ -1,15 +1,8 @@
-//! Rewrites file paths in domain XML for the migration destination, whose directories may differ
-//! from the source's.
+//! Rewrites file paths in domain XML, for a host whose directories may differ from the author's.
 
-use std::path::Path;
+use crate::hypervisor::xml::escape;
 
-use novacron_protocol::Name;
-use roxmltree::Document;
-
-use crate::hypervisor::domain::{DiskKind, DomainDisk};
-use crate::hypervisor::xml::{element, escape};
-
-/// Matches the migration source's `(name, path)` entries with the destination's by name. Returns
+/// Matches one host's `(name, path)` entries with another's by name. Returns
 /// `(source path, destination path)` pairs.
 pub(crate) fn pair(
     ours: &[(String, String)],
@@ -17,22 +10,6 @@ pub(crate) fn pair(
 ) -> Vec<(String, String)> {
     let path = |wanted: &str| theirs.iter().find(|(name, _)| name == wanted).map(|(_, path)| path);
     ours.iter().filter_map(|(name, here)| Some((here.clone(), path(name)?.clone()))).collect()
-}
-
-/// Lists the path of each writable disk, for a migration in which disks can change pools.
-pub(crate) fn disk_entries(disks: &[DomainDisk]) -> Vec<(String, String)> {
-    let entry = |disk: &DomainDisk| {
-        let name = disk.name.as_ref().map_or("", Name::as_str);
-        Some((format!("disk/{name}"), disk.location.file()?.to_string_lossy().into_owned()))
-    };
-    disks.iter().filter(|disk| disk.kind == DiskKind::Writable).filter_map(entry).collect()
-}
-
-/// Returns the destination's path for the source's `path`, if `paths` covers it.
-pub(crate) fn translate_path(path: &str, paths: &[(String, String)]) -> Option<String> {
-    let matches = paths.iter().filter_map(|(from, to)| Some((to, path.strip_prefix(from)?)));
-    let matches = matches.filter(|(_, rest)| rest.is_empty() || rest.starts_with('/'));
-    matches.min_by_key(|(_, rest)| rest.len()).map(|(to, rest)| format!("{to}{rest}"))
 }
 
 /// Replaces each source path prefix in `xml` with its destination prefix.
@@ -59,28 +36,6 @@ pub(crate) fn translate(xml: &str, paths: &[(String, String)]) -> String {
     }
     out.push_str(rest);
     out
-}
-
-/// Describes the adopted `disks` in `xml` as the destination stores them: in qcow2 format and
-/// without backing files.
-pub(crate) fn flatten_linked(xml: &str, disks: &[DomainDisk]) -> Result<String, roxmltree::Error> {
-    let document = Document::parse(xml)?;
-    let mut out = xml.to_owned();
-    // Edit from the end, so that earlier positions stay valid.
-    for part in document.descendants().rev() {
-        let source = part.parent().and_then(|disk| element(disk, "source"));
-        let file = source.and_then(|it| it.attribute("file")).map(Path::new);
-        if !disks.iter().any(|disk| disk.is_linked && disk.location.file() == file) {
-            continue;
-        }
-        let text = match part.tag_name().name() {
-            "backingStore" => String::new(),
-            "driver" => xml[part.range()].replace("type='raw'", "type='qcow2'"),
-            _ => continue,
-        };
-        out.replace_range(part.range(), &text);
-    }
-    Ok(out)
 }
 
 #[cfg(test)]

@@ -2,9 +2,13 @@
 
 use std::fmt::Write as _;
 
-use roxmltree::Node;
+use roxmltree::{Document, Node};
+use xmlparser::{ElementEnd, Token, Tokenizer};
 
-/// Writes indented XML. Tag and attribute names are static strings; all values are escaped.
+/// Several times the depth of any document that libvirt writes, except for long backing chains.
+const DEPTH_MAX: usize = 64;
+
+/// Writes indented XML. Tag and attribute names must be valid in XML; all values are escaped.
 #[derive(Debug, Default)]
 pub(super) struct XmlWriter {
     text: String,
@@ -15,23 +19,32 @@ pub(super) struct XmlWriter {
 pub(super) type Attributes<'a> = &'a [(&'static str, &'a str)];
 
 impl XmlWriter {
-    pub(super) fn open(&mut self, tag: &'static str, attributes: Attributes<'_>) {
+    pub(super) fn open(&mut self, tag: &str, attributes: Attributes<'_>) {
         self.line(tag, attributes, ">");
         self.depth += 1;
     }
 
-    pub(super) fn close(&mut self, tag: &'static str) {
+    pub(super) fn close(&mut self, tag: &str) {
         self.depth -= 1;
         let width = self.depth * 2;
         writeln!(self.text, "{:width$}</{tag}>", "").expect("writing to a String does not fail");
     }
 
-    pub(super) fn empty(&mut self, tag: &'static str, attributes: Attributes<'_>) {
+    pub(super) fn empty(&mut self, tag: &str, attributes: Attributes<'_>) {
         self.line(tag, attributes, "/>");
     }
 
-    pub(super) fn leaf(&mut self, tag: &'static str, attributes: Attributes<'_>, text: &str) {
+    pub(super) fn leaf(&mut self, tag: &str, attributes: Attributes<'_>, text: &str) {
         self.line(tag, attributes, &format!(">{}</{tag}>", escape(text)));
+    }
+
+    /// Appends what `write` writes, unless it fails.
+    pub(super) fn attempt<E>(
+        &mut self,
+        write: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut part = Self { text: String::new(), depth: self.depth };
+        write(&mut part).map(|()| self.text += &part.text)
     }
 
     pub(super) fn into_text(self) -> String {
@@ -48,6 +61,22 @@ impl XmlWriter {
         self.text.push_str(end);
         self.text.push('\n');
     }
+}
+
+/// Parses XML from another host. The depth is checked first, because the parser and its users recurse.
+pub(super) fn parse_untrusted(xml: &str) -> Result<Document<'_>, String> {
+    let mut depth = 0_usize;
+    for token in Tokenizer::from(xml) {
+        match token.map_err(|error| error.to_string())? {
+            Token::ElementEnd { end: ElementEnd::Open, .. } => depth += 1,
+            Token::ElementEnd { end: ElementEnd::Close(..), .. } => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        if depth > DEPTH_MAX {
+            return Err("it is nested too deeply".to_owned());
+        }
+    }
+    Document::parse(xml).map_err(|error| error.to_string())
 }
 
 /// Returns the child elements of `node`.

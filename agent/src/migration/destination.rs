@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use novacron_agent_core::DestinationReadiness;
+use novacron_agent_core::disks::is_incoming;
 use novacron_protocol::limits::{CONSOLE_TAIL_BYTES_MAX, NVRAM_BYTES_MAX};
 use novacron_protocol::migration::MigrationSocket;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, DestinationStatus};
@@ -21,14 +22,14 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cache::{CacheEntry, MigrationCache, extension};
-use super::snapshots;
+use super::file_gate::FileGate;
+use super::gateway::MigrationGateway;
+use super::snapshots::IncomingSnapshots;
 use super::socket_dir::SocketDir;
 use crate::blocking;
-use crate::hypervisor::binding::HostBinding;
+use crate::hypervisor::incoming::IncomingDomain;
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{
-    DomainNic, HypervisorError, HypervisorResult, NicLink, nic_mapping, path_map,
-};
+use crate::hypervisor::{HypervisorError, HypervisorResult};
 use crate::migration::tunnel;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
@@ -64,11 +65,20 @@ struct IncomingMigration {
     /// ends.
     session_id: u64,
     socket_dir: SocketDir,
+    domain: IncomingDomain,
+    /// Closes when QEMU starts, at the handover, or when the migration is forgotten.
+    gate: FileGate,
     /// The VM's migration cache entry, whose page hashes were sent to the migration source.
     cache_entry: Option<CacheEntry>,
     /// Bytes delivered to QEMU per socket. Flow control is per socket, because QEMU may stall one
     /// connection while it waits for data on another.
     consumed: BTreeMap<MigrationSocket, watch::Sender<u64>>,
+}
+
+impl Drop for IncomingMigration {
+    fn drop(&mut self) {
+        self.gate.close();
+    }
 }
 
 /// A request from the source host of an incoming migration. The RPC handler forwards it to the
@@ -78,8 +88,8 @@ pub(crate) type MigrationRequest = (SourceAttempt, MigrationQuery);
 /// The kind of a [`MigrationRequest`], with the channel for its response.
 #[derive(Debug)]
 pub(crate) enum MigrationQuery {
-    /// Asks whether this host is ready for the VM. The response includes its NICs and host CPUs.
-    Prepare(oneshot::Sender<(DestinationReadiness, Vec<DomainNic>, HostBinding)>),
+    /// Asks whether this host is ready for the VM.
+    Prepare(oneshot::Sender<DestinationReadiness>),
     /// Asks for the desired state of the VM.
     Desired(oneshot::Sender<Option<Arc<DesiredVm>>>),
     /// Hands ownership of the VM to this host.
@@ -150,6 +160,9 @@ impl MigrationDestination {
             CallRequest::ConfirmMigration { vm, attempt } => {
                 self.take_over(from(vm, attempt)).await
             }
+            CallRequest::MigrationSocket { vm, attempt, socket: MigrationSocket::Control } => {
+                return self.relay_control(call, from(vm, attempt)).await;
+            }
             CallRequest::MigrationSocket { vm, attempt, socket } => {
                 return self.forward(call, from(vm, attempt), socket, None).await;
             }
@@ -162,11 +175,9 @@ impl MigrationDestination {
             CallRequest::AwaitTransfer { vm, attempt } if self.expects(from(vm, attempt)) => {
                 done(self.await_arrived(vm).await)
             }
-            CallRequest::SnapshotData { vm, attempt } if self.expects(from(vm, attempt)) => {
-                return self.receive_snapshots(call, vm).await;
-            }
-            CallRequest::AwaitTransfer { .. } | CallRequest::SnapshotData { .. } => {
-                unavailable(UNEXPECTED)
+            CallRequest::AwaitTransfer { .. } => unavailable(UNEXPECTED),
+            CallRequest::SnapshotData { vm, attempt } => {
+                return self.receive_snapshots(call, from(vm, attempt)).await;
             }
             CallRequest::MemoryConsumed { vm, attempt } => {
                 let consumed = self.consumed(from(vm, attempt), MigrationSocket::Memory);
@@ -200,9 +211,9 @@ impl MigrationDestination {
             }
             CallRequest::Nvram { vm, attempt } => {
                 let nvram = call.body().read_to_end(NVRAM_BYTES_MAX).await?;
-                match self.expects(from(vm, attempt)) {
-                    true => done(self.vms.save_nvram(vm, &nvram)),
-                    false => unavailable(UNEXPECTED),
+                match self.awaited(from(vm, attempt)).await {
+                    Some((_, gate)) => done(gate.write(|| self.vms.save_nvram(vm, &nvram))),
+                    None => unavailable(UNEXPECTED),
                 }
             }
             CallRequest::BandwidthProbe => {
@@ -223,8 +234,7 @@ impl MigrationDestination {
         socket_dir: u128,
     ) -> Result<DestinationStatus, String> {
         let vm = from.vm;
-        let (readiness, nics, binding) = self.await_ready(from).await.ok_or(STOPPING)?;
-        match readiness {
+        match self.await_ready(from).await.ok_or(STOPPING)? {
             DestinationReadiness::Ready => {}
             DestinationReadiness::Preparing => return Ok(DestinationStatus::Preparing),
             DestinationReadiness::Failed(why) => {
@@ -234,69 +244,59 @@ impl MigrationDestination {
                 return Err("the control plane has not assigned the VM to the destination".into());
             }
         }
-        let no_network = |error| format!("the destination cannot attach the VM's NICs: {error}");
-        let links = self.resolve_links(nics).await.map_err(no_network)?;
-        let mut paths = self.vms.migration_paths(vm, &self.images);
-        let default = links.iter().rfind(|(nic, _)| nic.link == NicLink::HostDefault);
-        paths.extend(default.and_then(|(_, link)| nic_mapping::default_link_entry(link)));
-        if from.cluster.is_some() {
-            // Networks and pools have other names and numbers in another cluster.
-            paths.extend(links.iter().map(|(nic, link)| nic_mapping::nic_entry(nic.mac, link)));
-            paths.extend(self.disk_entries(from).await?);
-        }
-        paths.push(binding.to_entry());
+        let domain = self.incoming_domain(from).await?;
         // The migration source repeats its prepare request if the response is lost. Keep the VM's
         // cached pages open across such a retry, because the source may send references to them.
         let before = self.incoming.lock().remove(&vm).filter(|before| before.from == from);
-        let cache_entry = before.and_then(|before| before.cache_entry);
+        let cache_entry = before.and_then(|mut before| before.cache_entry.take());
         let socket_dir = SocketDir::create(socket_dir)
             .map_err(|error| format!("cannot create the migration socket directory: {error}"))?;
-        let consumed = BTreeMap::new();
-        self.incoming
-            .lock()
-            .insert(vm, IncomingMigration { from, session_id, socket_dir, cache_entry, consumed });
+        let (consumed, gate) = Default::default();
+        let migration =
+            IncomingMigration { from, session_id, socket_dir, domain, gate, cache_entry, consumed };
+        self.incoming.lock().insert(vm, migration);
         self.opened.notify_waiters();
         // Mark the VM's disks as partly received, so that a retry can reuse their data if this
         // migration aborts. This is only an optimization, so ignore errors.
         let _ = self.vms.mark_arriving(vm);
-        Ok(DestinationStatus::Ready(paths))
+        Ok(DestinationStatus::Ready)
     }
 
-    /// Activates the networks of `nics`. Returns each NIC with its bridge or network on this host.
-    async fn resolve_links(
-        &self,
-        nics: Vec<DomainNic>,
-    ) -> HypervisorResult<Vec<(DomainNic, NicLink)>> {
-        let resolved = self.workers.call_unlimited(move |hypervisor| {
-            let resolve = |nic: DomainNic| {
-                let link = hypervisor.migrations()?.resolve_link(&nic.link)?;
-                Ok((nic, link))
-            };
-            nics.into_iter().map(resolve).collect()
-        });
-        resolved.await
-    }
-
-    /// Lists the path of each of the VM's disks on this host.
-    async fn disk_entries(&self, from: SourceAttempt) -> Result<Vec<(String, String)>, String> {
+    /// Lists this host's resources for the VM, and activates its networks.
+    async fn incoming_domain(&self, from: SourceAttempt) -> Result<IncomingDomain, String> {
         let desired = self.query_loop(from, MigrationQuery::Desired).await;
         let desired = desired.ok_or(STOPPING)?.ok_or(UNEXPECTED)?;
         let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
-        let spec = blocking::run(move || vms.domain_spec(&desired, &images)).await;
-        Ok(path_map::disk_entries(&spec.map_err(|error| error.to_string())?.disks))
+        let domain = blocking::run(move || vms.incoming_domain(&desired, &images)).await;
+        let mut domain = domain.map_err(|error| error.to_string())?;
+        let resolved = self.workers.call_unlimited(move |hypervisor| {
+            for nic in &mut domain.spec.nics {
+                nic.link = hypervisor.migrations()?.resolve_link(&nic.link)?;
+            }
+            Ok(domain)
+        });
+        resolved
+            .await
+            .map_err(|error| format!("the destination cannot attach the VM's NICs: {error}"))
+    }
+
+    /// Returns the VM and the gate to its files, if it has yet to arrive from this source. The control
+    /// plane can complete a handover without the source's word.
+    async fn awaited(&self, from: SourceAttempt) -> Option<(Arc<DesiredVm>, FileGate)> {
+        let desired = self.query_loop(from, MigrationQuery::Desired).await??;
+        Some(desired)
+            .filter(|it| is_incoming(it))
+            .zip(self.with_migration(from, |it| it.gate.clone()))
     }
 
     /// Polls the event loop until this host is ready for the VM, or [`PREPARE_TIMEOUT`] expires.
-    async fn await_ready(
-        &self,
-        from: SourceAttempt,
-    ) -> Option<(DestinationReadiness, Vec<DomainNic>, HostBinding)> {
+    async fn await_ready(&self, from: SourceAttempt) -> Option<DestinationReadiness> {
         let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
             let status = self.query_loop(from, MigrationQuery::Prepare).await?;
             // Keep waiting even if this host does not expect the migration. The control plane's
             // announcement of it may still be on its way.
-            if status.0 == DestinationReadiness::Ready || Instant::now() >= until {
+            if status == DestinationReadiness::Ready || Instant::now() >= until {
                 return Some(status);
             }
             sleep(PREPARE_POLL).await;
@@ -323,6 +323,7 @@ impl MigrationDestination {
 
     async fn take_over(&self, from: SourceAttempt) -> CallResponse {
         let vm = from.vm;
+        self.with_migration(from, |migration| migration.gate.close());
         match self.query_loop(from, MigrationQuery::HandOver).await {
             Some(true) => {
                 // The VM is now on this host, so the pages that were cached to speed up its
@@ -355,12 +356,49 @@ impl MigrationDestination {
         done(saved)
     }
 
-    async fn receive_snapshots(&self, call: IncomingCall, vm: VmId) -> Result<(), SessionError> {
+    async fn receive_snapshots(
+        &self,
+        call: IncomingCall,
+        from: SourceAttempt,
+    ) -> Result<(), SessionError> {
+        let domain = self.with_migration(from, |migration| migration.domain.clone());
+        let Some(((desired, gate), domain)) = self.awaited(from).await.zip(domain) else {
+            return call.respond(&unavailable(UNEXPECTED)).await;
+        };
         let remote = call.open_channel(&CallResponse::Done).await?;
-        let (vms, images) = (self.vms.clone(), Arc::clone(&self.images));
-        if let Err(error) = snapshots::receive(remote, vm, vms, images).await {
-            tracing::info!(%vm, %error, "incoming snapshot stream failed");
+        let (vms, images, base) =
+            (self.vms.clone(), Arc::clone(&self.images), desired.boot_disk().cloned());
+        if let Err(error) =
+            (IncomingSnapshots { domain, base, vms, images, gate }).receive(remote).await
+        {
+            tracing::info!(vm = %from.vm, %error, "incoming snapshot stream failed");
         }
+        Ok(())
+    }
+
+    /// Serves the connection of the source's libvirt daemon until it closes.
+    async fn relay_control(
+        &self,
+        call: IncomingCall,
+        from: SourceAttempt,
+    ) -> Result<(), SessionError> {
+        let connected = async {
+            let gateway = self.with_migration(from, |it| MigrationGateway {
+                domain: it.domain.clone(),
+                socket_dir: it.socket_dir.dir().to_owned(),
+            });
+            let gateway = gateway.ok_or_else(|| io::Error::other(UNEXPECTED))?;
+            let driver = self.workers.hypervisor().migrations().map_err(io::Error::other)?;
+            io::Result::Ok((Box::new(gateway), UnixStream::connect(driver.control_socket()).await?))
+        };
+        let (gateway, libvirtd) = match connected.await {
+            Ok(connected) => connected,
+            Err(error) => return call.respond(&unavailable(error)).await,
+        };
+        let remote = call.open_channel(&CallResponse::Done).await?;
+        let may_start = async { self.awaited(from).await.is_some_and(|(_, gate)| gate.close()) };
+        let ended = gateway.relay(remote, libvirtd, may_start).await;
+        tracing::debug!(vm = %from.vm, ?ended, "migration control connection closed");
         Ok(())
     }
 
@@ -369,7 +407,7 @@ impl MigrationDestination {
         self.with_migration(from, |_| ()).is_some()
     }
 
-    /// Forwards migration data between the source host and one local libvirt or QEMU socket, until
+    /// Forwards migration data between the source host and one socket of QEMU, until
     /// the connection closes. If a page is already in the cache entry `cached`, the source may send
     /// a reference instead of the page.
     async fn forward(
@@ -390,19 +428,16 @@ impl MigrationDestination {
             let flush = write_behind(self.vms.clone(), vm, consumed.subscribe());
             AbortOnDropHandle::new(tokio::spawn(flush))
         });
-        let ended = match socket.is_compressed() {
-            true => tunnel::receive(local, remote, cached, consumed).await,
-            false => tunnel::forward(local, remote).await,
-        };
+        let ended = tunnel::receive(local, remote, cached, consumed).await;
         match &ended {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 tracing::warn!(%vm, %error, "migration cache entry is corrupt; the next attempt will not use it");
                 self.forget_cache_entry(vm);
             }
-            Err(error) if socket.is_compressed() => {
+            Err(error) => {
                 tracing::info!(%vm, socket = socket.as_str(), %error, "incoming migration stream failed");
             }
-            _ => tracing::debug!(%vm, socket = socket.as_str(), ?ended, "migration socket closed"),
+            Ok(()) => tracing::debug!(%vm, socket = socket.as_str(), "migration socket closed"),
         }
         Ok(())
     }
@@ -465,23 +500,19 @@ impl MigrationDestination {
             .map(access)
     }
 
-    /// Connects to the local libvirt or QEMU socket for this migration.
+    /// Connects to QEMU's socket for this migration.
     async fn connect(
         &self,
         from: SourceAttempt,
         socket: MigrationSocket,
     ) -> io::Result<UnixStream> {
         let path = self.with_migration(from, |migration| migration.socket_dir.socket(socket));
-        let mut path = path.ok_or_else(|| io::Error::other(UNEXPECTED))?;
+        let path = path.ok_or_else(|| io::Error::other(UNEXPECTED))?;
         if socket == MigrationSocket::Memory {
             // QEMU has opened its disks by now, and the guest still runs on the source.
             let recorded =
                 self.workers.call_unlimited(move |it| it.block()?.record_writers(from.vm));
             recorded.await.map_err(io::Error::other)?;
-        }
-        if socket == MigrationSocket::Control {
-            let driver = self.workers.hypervisor().migrations().map_err(io::Error::other)?;
-            path = driver.control_socket();
         }
         let local = UnixStream::connect(path).await?;
         set_socket_send_buffer_size(&local, SOCKET_BYTES)?;
@@ -584,25 +615,13 @@ mod tests {
         .into_iter();
         let event_loop = async {
             while let Some((_, MigrationQuery::Prepare(response_tx))) = requests_rx.recv().await {
-                response_tx
-                    .send((
-                        states.next().unwrap_or(DestinationReadiness::Preparing),
-                        Vec::new(),
-                        HostBinding::default(),
-                    ))
-                    .unwrap();
+                response_tx.send(states.next().unwrap_or(DestinationReadiness::Preparing)).unwrap();
             }
         };
         let requests = async {
-            assert_eq!(
-                inbound.await_ready(from).await,
-                Some((DestinationReadiness::Ready, vec![], HostBinding::default()))
-            );
+            assert_eq!(inbound.await_ready(from).await, Some(DestinationReadiness::Ready));
             let began = Instant::now();
-            assert_eq!(
-                inbound.await_ready(from).await,
-                Some((DestinationReadiness::Preparing, vec![], HostBinding::default()))
-            );
+            assert_eq!(inbound.await_ready(from).await, Some(DestinationReadiness::Preparing));
             assert!(
                 began.elapsed() < 2 * PREPARE_TIMEOUT,
                 "the response must precede the source's timeout"

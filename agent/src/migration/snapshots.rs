@@ -22,15 +22,17 @@ use novacron_protocol::storage::image::ImageFile;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ByteCount, Digest, Name, VmId};
+use novacron_protocol::{ByteCount, Digest, Name};
 use novacron_transport::{Channel, Session};
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
 
+use super::file_gate::FileGate;
 use super::tunnel::{self, StreamContext};
 use crate::disk::link::DiskFormat;
 use crate::disk::snapshot_image::SnapshotImage;
 use crate::disk::{allocated_bytes, qemu_img, require_space};
+use crate::hypervisor::incoming::IncomingDomain;
 use crate::hypervisor::migrations::{MigrationRoute, SnapshotMetadata};
 use crate::hypervisor::path_map;
 use crate::hypervisor::xml::escape;
@@ -46,11 +48,11 @@ const RECORD_BYTES_MAX: usize = 16 << 20;
 /// One item of the snapshot stream.
 #[derive(Debug, Encode, Decode)]
 enum Record {
-    /// Starts the disk that replaces `path` on the destination. `space` is the free disk space that
-    /// it needs.
+    /// Starts the data disk `name`, or the root disk. `space` is the free disk space that it needs.
     Disk {
-        path: String,
-        base: Option<ImageFile>,
+        name: Option<Name>,
+        /// Whether the disk is an overlay on the VM's image.
+        has_base: bool,
         space: ByteCount,
     },
     /// Starts an image file that only snapshots still use, such as an ejected CD.
@@ -69,7 +71,6 @@ enum Record {
 /// The snapshots of a VM that is about to migrate.
 pub(super) struct OutgoingSnapshots {
     pub(super) vm: DesiredVm,
-    /// The snapshots' metadata, with the destination's paths.
     pub(super) metadata: Vec<SnapshotMetadata>,
     pub(super) route: MigrationRoute,
     pub(super) vms: VmFiles,
@@ -135,7 +136,11 @@ impl OutgoingSnapshots {
             }
             put(Record::EndOfFile)?;
         }
-        put(Record::Metadata(self.metadata))?;
+        let mut metadata = self.metadata;
+        for SnapshotMetadata { xml, .. } in &mut metadata {
+            *xml = path_map::translate(xml, &self.route.links);
+        }
+        put(Record::Metadata(metadata))?;
         stream.shutdown(Shutdown::Write)
     }
 
@@ -148,20 +153,20 @@ impl OutgoingSnapshots {
         for disk in self.route.copied_disks().filter(|disk| disk.format == DiskFormat::Qcow2) {
             let Some(file) = disk.location.file() else { continue };
             let here = file.to_string_lossy();
-            let path = path_map::translate_path(&here, &self.route.path_map);
-            let Some(path) = path.filter(|path| self.mentions(&escape(path))) else { continue };
+            if !self.mentions(&escape(&here)) {
+                continue;
+            }
             let image = SnapshotImage::scan(file)?;
-            let base = self.vm.boot_disk().filter(|_| disk.name.is_none()).cloned();
-            if image.has_backing_file() && base.is_none() {
+            let (name, has_base) = (disk.name.clone(), image.has_backing_file());
+            if has_base && name.is_some() {
                 return Err(io::Error::other(format!(
                     "{here} has a backing file that the destination lacks; delete the snapshots"
                 )));
             }
-            let base = base.filter(|_| image.has_backing_file());
             // The mirrored active layer shares no clusters with the snapshots.
             let size = qemu_img::size_of(file).map_err(io::Error::other)?;
             let space = ByteCount(image.data_bytes() + allocated_bytes(file).min(size.0));
-            disks.push((Record::Disk { path, base, space }, image));
+            disks.push((Record::Disk { name, has_base, space }, image));
         }
         Ok(disks)
     }
@@ -181,58 +186,83 @@ impl OutgoingSnapshots {
     }
 }
 
-/// Stores the snapshots of `vm` that the migration source sends through `remote`.
-pub(super) async fn receive(
-    remote: Channel,
-    vm: VmId,
-    vms: VmFiles,
-    images: Arc<ImageStore>,
-) -> io::Result<()> {
-    let (mut stream, local) = socket_pair()?;
-    let carried = tunnel::receive(local, remote, None, watch::Sender::default());
-    let stored = on_thread(move || {
-        let stored = store(&mut BufReader::new(&stream), vm, &vms, &images);
-        let reply = stored.map_or_else(|error| error.to_string(), |()| STORED.to_owned());
-        stream.write_all(reply.as_bytes())?;
-        stream.shutdown(Shutdown::Write)?;
-        // Closing the socket now would reset the channel before the source has read the reply.
-        io::copy(&mut stream, &mut io::sink()).map(drop)
-    });
-    tokio::try_join!(Box::pin(carried), stored).map(drop)
+/// The destination of a VM's snapshots.
+pub(super) struct IncomingSnapshots {
+    pub(super) domain: IncomingDomain,
+    /// The image of the VM's root disk.
+    pub(super) base: Option<ImageFile>,
+    pub(super) vms: VmFiles,
+    pub(super) images: Arc<ImageStore>,
+    pub(super) gate: FileGate,
 }
 
-fn store(stream: &mut impl Read, vm: VmId, vms: &VmFiles, images: &ImageStore) -> io::Result<()> {
-    loop {
-        match read_record(stream)? {
-            Record::Disk { path, base, space } => {
-                let path = Path::new(&path);
-                let mut dirs = vms.dirs().mounted().map(|(_, dir)| dir.join(vm.to_string()));
-                let dir = dirs.find(|dir| path.parent() == Some(dir.as_path()) && path.is_file());
-                let dir =
-                    dir.ok_or_else(|| io::Error::other("a disk does not belong to the VM"))?;
-                require_space(&dir, space).map_err(io::Error::other)?;
-                let draft = read_file(stream, &dir)?;
-                qemu_img::check_base(draft.path()).map_err(io::Error::other)?;
-                qemu_img::rebuild_refcounts(draft.path())?;
-                if let Some(base) = base {
-                    qemu_img::set_backing_file(draft.path(), &base, &images.path(base.digest))
-                        .map_err(io::Error::other)?;
+impl IncomingSnapshots {
+    /// Stores the snapshots that the migration source sends through `remote`.
+    pub(super) async fn receive(self, remote: Channel) -> io::Result<()> {
+        let (mut stream, local) = socket_pair()?;
+        let carried = tunnel::receive(local, remote, None, watch::Sender::default());
+        let stored = on_thread(move || {
+            let stored = self.store(&mut BufReader::new(&stream));
+            let reply = stored.map_or_else(|error| error.to_string(), |()| STORED.to_owned());
+            stream.write_all(reply.as_bytes())?;
+            stream.shutdown(Shutdown::Write)?;
+            // Closing the socket now would reset the channel before the source has read the reply.
+            io::copy(&mut stream, &mut io::sink()).map(drop)
+        });
+        tokio::try_join!(Box::pin(carried), stored).map(drop)
+    }
+
+    fn store(mut self, stream: &mut impl Read) -> io::Result<()> {
+        let vm = self.domain.spec.vm;
+        loop {
+            match read_record(stream)? {
+                Record::Disk { name, has_base, space } => {
+                    self.store_disk(stream, name.as_ref(), has_base, space)?;
                 }
-                files::restrict_access(draft.path());
-                draft.as_file().sync_all()?;
-                files::rename_durably(draft.path(), path)?;
+                Record::Image(digest) => {
+                    self.gate.write(|| self.vms.keep_images(vm, [digest]))?;
+                    // Sending the content proves that the source may read it.
+                    store_image(stream, digest, &self.images)?;
+                    self.domain.media.insert(digest.to_string(), self.images.path(digest));
+                }
+                Record::Firmware(name) => {
+                    let state = std::fs::read(read_file(stream, &self.domain.dir)?.path())?;
+                    self.gate.write(|| self.vms.receive_snapshot_firmware(vm, &name, &state))?;
+                }
+                Record::Metadata(mut all) => {
+                    for SnapshotMetadata { xml, .. } in &mut all {
+                        *xml = self.domain.snapshot(xml).map_err(io::Error::other)?;
+                    }
+                    return self.gate.write(|| self.vms.save_snapshots(vm, all));
+                }
+                Record::Data { .. } | Record::EndOfFile => return Err(out_of_order()),
             }
-            Record::Image(digest) => {
-                vms.keep_images(vm, [digest])?;
-                store_image(stream, digest, images)?;
-            }
-            Record::Firmware(name) => {
-                let draft = read_file(stream, &vms.dirs().default_dir().join(vm.to_string()))?;
-                vms.receive_snapshot_firmware(vm, &name, &std::fs::read(draft.path())?)?;
-            }
-            Record::Metadata(all) => return vms.save_snapshots(vm, all),
-            Record::Data { .. } | Record::EndOfFile => return Err(out_of_order()),
         }
+    }
+
+    fn store_disk(
+        &self,
+        stream: &mut impl Read,
+        name: Option<&Name>,
+        has_base: bool,
+        space: ByteCount,
+    ) -> io::Result<()> {
+        let mut copied = self.domain.spec.disks.iter().filter(|it| it.is_copied());
+        let path = copied.find(|it| it.name.as_ref() == name).and_then(|it| it.location.file());
+        let (path, dir) = path
+            .and_then(|path| Some((path, path.parent()?)))
+            .ok_or_else(|| io::Error::other("a disk does not belong to the VM"))?;
+        require_space(dir, space).map_err(io::Error::other)?;
+        let draft = read_file(stream, dir)?;
+        qemu_img::check_base(draft.path()).map_err(io::Error::other)?;
+        qemu_img::rebuild_refcounts(draft.path())?;
+        if let Some(base) = self.base.as_ref().filter(|_| has_base && name.is_none()) {
+            qemu_img::set_backing_file(draft.path(), base, &self.images.path(base.digest))
+                .map_err(io::Error::other)?;
+        }
+        files::restrict_access(draft.path());
+        draft.as_file().sync_all()?;
+        self.gate.write(|| files::rename_durably(draft.path(), path))
     }
 }
 
@@ -290,29 +320,34 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::testing::{vm_files, vm_id};
+    use crate::hypervisor::DomainDisk;
+    use crate::testing::{desired_vm, vm_files, vm_id};
 
     #[test]
     fn rejected_streams_leave_the_destination_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let (vm, vms) = (vm_id(1), vm_files(dir.path()));
-        let images = ImageStore::open(dir.path().join("images")).unwrap();
-        let own = dir.path().join(format!("vms/{vm}"));
+        let images = Arc::new(ImageStore::open(dir.path().join("images")).unwrap());
+        let own = vms.of(vm);
         fs::create_dir(&own).unwrap();
-        let disk = |name: &str, space| {
-            fs::write(own.join(name), "before").unwrap();
-            Record::Disk { path: own.join(name).display().to_string(), base: None, space }
-        };
+        fs::write(own.join("disk.qcow2"), "before").unwrap();
+        let mut domain = vms.incoming_domain(&desired_vm(1), &images).unwrap();
+        domain.spec.disks = vec![DomainDisk::writable(own.join("disk.qcow2").into())];
+        let disk =
+            |name: &str, space| Record::Disk { name: name.parse().ok(), has_base: false, space };
         let digest = Digest::of(b"other");
         for (start, why) in [
-            (disk("../other", ByteCount::ZERO), "does not belong"),
-            (disk("disk.qcow2", ByteCount(u64::MAX)), "not enough disk space"),
-            (disk("disk.qcow2", ByteCount::ZERO), "not qcow2"),
+            (disk("other", ByteCount::ZERO), "does not belong"),
+            (disk("", ByteCount(u64::MAX)), "not enough disk space"),
+            (disk("", ByteCount::ZERO), "not qcow2"),
             (Record::Image(digest), "damaged"),
         ] {
             let records = (start, Record::Data { at: 0, bytes: vec![1] }, Record::EndOfFile);
             let stream = bincode::encode_to_vec(records, encoding()).unwrap();
-            let error = store(&mut stream.as_slice(), vm, &vms, &images).unwrap_err();
+            let (domain, vms, images) = (domain.clone(), vms.clone(), Arc::clone(&images));
+            let incoming =
+                IncomingSnapshots { domain, base: None, vms, images, gate: FileGate::default() };
+            let error = incoming.store(&mut stream.as_slice()).unwrap_err();
             assert!(error.to_string().contains(why), "{error}");
         }
         assert_eq!(fs::read(own.join("disk.qcow2")).unwrap(), b"before");

@@ -44,7 +44,7 @@ impl SocketDir {
     pub(super) fn listen(&self, socket: MigrationSocket) -> io::Result<UnixListener> {
         let path = self.socket(socket);
         let listener = UnixListener::bind(&path)?;
-        // The control socket leads to the destination's libvirtd, so QEMU must not open it.
+        // The control socket can start the VM on the destination, so QEMU must not open it.
         let mode = if socket == MigrationSocket::Control { 0o600 } else { 0o666 };
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
         Ok(listener)

@@ -39,17 +39,13 @@ use super::estimate::ConvergenceEstimator;
 use super::snapshots::OutgoingSnapshots;
 use super::socket_dir::SocketDir;
 use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
-use crate::backend::PoolDisk;
 use crate::blocking;
-use crate::disk::StorageError;
-use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::migrations::{
     GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationDriver, MigrationRoute,
     SnapshotMetadata,
 };
-use crate::hypervisor::nic_mapping::{self, NicMoves};
 use crate::hypervisor::workers::HypervisorWorkers;
-use crate::hypervisor::{HypervisorError, HypervisorResult, path_map};
+use crate::hypervisor::{HypervisorError, HypervisorResult};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 
@@ -233,11 +229,9 @@ impl MigrationSource {
         let vm = desired.id;
         let (vms, images, wanted) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
         let resolved = blocking::run(move || {
-            let disks = vms.disks(&wanted)?;
-            let shared = disks.iter().filter(|it| it.backend.is_shared()).map(PoolDisk::location);
-            Ok::<_, StorageError>((vms.domain_spec(&wanted, &images)?, shared.collect::<Vec<_>>()))
+            vms.disks(&wanted).and_then(|_| vms.domain_spec(&wanted, &images))
         });
-        let (spec, shared) = resolved.await.map_err(|error| error.to_string())?;
+        let spec = resolved.await.map_err(|error| error.to_string())?;
         let session = self.dial_destination(desired, to).await?;
         let id = Uuid::new_v4().as_u128();
         let io = |error: std::io::Error| format!("cannot open a migration socket: {error}");
@@ -246,28 +240,11 @@ impl MigrationSource {
             ConvergenceEstimator::begin(&self.workers, desired, session.clone()),
             prepare_destination(&session, vm, to, id)
         );
-        let (remote, offer) = response?;
+        let offer = response?;
         self.send_nvram(vm, to, &session).await?;
-        let mut path_map = path_map::pair(&self.vms.migration_paths(vm, &self.images), &remote);
-        let adopted = self.vms.linked_disk_paths(desired, &remote);
-        path_map.extend(adopted.map_err(|error| error.to_string())?);
-        path_map.extend(path_map::pair(&path_map::disk_entries(&spec.disks), &remote));
-        let nics = match desired.cluster_move {
-            Some(_) => NicMoves::All(nic_mapping::all_of(&remote)),
-            None => NicMoves::Default(nic_mapping::moves(&spec.nics, &remote)),
-        };
+        let links = self.vms.linked_disk_paths(desired).map_err(|error| error.to_string())?;
         let dir = socket_dir.dir().to_owned();
-        let binding =
-            HostBinding::from_entries(&remote).ok_or("the destination sent no CPU binding")?;
-        let route = MigrationRoute {
-            dir,
-            path_map,
-            nics,
-            binding,
-            disks: spec.disks,
-            shared,
-            multifd: self.multifd,
-        };
+        let route = MigrationRoute { dir, links, disks: spec.disks, multifd: self.multifd };
         let files =
             route.copied_disks().filter_map(|it| Some(it.location.file()?.to_owned())).collect();
         let entry = self.migration_cache.begin(vm, files);
@@ -301,15 +278,11 @@ impl MigrationSource {
         &self,
         desired: &DesiredVm,
         to: &MigrationTarget,
-        mut metadata: Vec<SnapshotMetadata>,
+        metadata: Vec<SnapshotMetadata>,
         tunnel: &MigrationTunnel,
     ) -> std::io::Result<()> {
         if metadata.is_empty() {
             return Ok(());
-        }
-        let driver = self.workers.hypervisor().migrations().map_err(std::io::Error::other)?;
-        for SnapshotMetadata { xml, .. } in &mut metadata {
-            *xml = driver.relocate_snapshot(xml, &tunnel.route).map_err(std::io::Error::other)?;
         }
         let (vm, active) = (desired.id, Arc::clone(&self.active));
         active.lock().entry(vm).or_default();
@@ -623,14 +596,13 @@ impl MigrationSource {
 }
 
 /// Waits until the migration destination is prepared, which may include downloading the VM's image.
-/// Returns the destination's storage paths and, if it has cached pages of the VM, a stream of their
-/// hashes.
+/// If the destination has cached pages of the VM, returns a stream of their hashes.
 async fn prepare_destination(
     session: &Session,
     vm: VmId,
     to: &MigrationTarget,
     socket_dir_id: u128,
-) -> Result<(Vec<(String, String)>, Option<CacheOffer>), String> {
+) -> Result<Option<CacheOffer>, String> {
     let mut last_progress = Instant::now();
     loop {
         let request = CallRequest::PrepareMigration { vm, attempt: to.attempt, socket_dir_id };
@@ -639,8 +611,8 @@ async fn prepare_destination(
             CacheOffer::request(session, vm, to.attempt)
         );
         let rejection = match response {
-            Ok((CallResponse::DestinationStatus(DestinationStatus::Ready(path_map)), _)) => {
-                return Ok((path_map, cache_offer));
+            Ok((CallResponse::DestinationStatus(DestinationStatus::Ready), _)) => {
+                return Ok(cache_offer);
             }
             Ok((CallResponse::DestinationStatus(DestinationStatus::Preparing), _)) => None,
             Ok((CallResponse::Rejected(rejection), _)) => Some(rejection.to_string()),

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cache::{PendingEntry, extension};
-use super::prepare_reply::PrepareDetector;
+use super::gateway::rpc::Message;
 use super::socket_dir::SocketDir;
 use crate::blocking;
 use crate::hypervisor::migrations::MigrationRoute;
@@ -281,16 +281,16 @@ impl SocketForwarder {
     /// enters [`TunnelStage::Disks`].
     async fn carry_replies(
         &self,
-        mut remote: ChannelReader,
+        remote: ChannelReader,
         mut local: OwnedWriteHalf,
     ) -> io::Result<()> {
-        let mut replies = PrepareDetector::default();
-        while let Some(chunk) = remote.chunk().await.map_err(io::Error::other)? {
-            if *self.stage.borrow() == TunnelStage::Negotiating && replies.push(&chunk) {
+        let mut remote = tunnel::reader(remote);
+        while let Some(reply) = Message::read(&mut remote).await? {
+            if *self.stage.borrow() == TunnelStage::Negotiating && reply.is_prepared() {
                 self.stage.send_replace(TunnelStage::Prepared);
                 reached(&self.stage, TunnelStage::Disks).await;
             }
-            local.write_all(&chunk).await?;
+            local.write_all(&reply.encode()).await?;
         }
         local.shutdown().await
     }

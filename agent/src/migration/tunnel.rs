@@ -6,11 +6,13 @@ mod sink;
 use std::io;
 
 use bytes::BytesMut;
+use futures_util::stream;
 use novacron_transport::{Channel, ChannelReader, ChannelWriter};
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
+use tokio_util::io::StreamReader;
 
 pub(crate) use compressed::{StreamContext, receive, send};
 use sink::SocketSink;
@@ -40,6 +42,14 @@ pub(crate) async fn forward_out(
         }
         remote.write(piece.freeze()).await.map_err(io::Error::other)?;
     }
+}
+
+/// Returns the bytes that the peer sends through `remote`.
+pub(super) fn reader(remote: ChannelReader) -> impl AsyncRead + Unpin {
+    StreamReader::new(Box::pin(stream::try_unfold(remote, |mut remote| async {
+        let chunk = remote.chunk().await.map_err(io::Error::other)?;
+        io::Result::Ok(chunk.map(|chunk| (chunk, remote)))
+    })))
 }
 
 async fn forward_in(mut remote: ChannelReader, local: OwnedWriteHalf) -> io::Result<()> {

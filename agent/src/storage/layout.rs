@@ -43,6 +43,7 @@ use crate::blocking;
 use crate::disk::{StorageError, StorageResult, allocated_bytes};
 use crate::files::{self, make_dir};
 use crate::hypervisor::binding::HostBinding;
+use crate::hypervisor::incoming::IncomingDomain;
 use crate::hypervisor::{DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use crate::network::config::bridge_name;
 use crate::storage::cloud_init;
@@ -221,6 +222,25 @@ impl VmFiles {
             pci_devices: vm.dedicated.iter().flat_map(|it| &it.devices).cloned().collect(),
             console_log: Some(self.of(vm.id).join(CONSOLE)),
             ..DomainSpec::new(vm.id, spec.cpus, spec.memory)
+        })
+    }
+
+    /// Lists this host's resources for `vm`, which is migrating here. Its NICs are not yet resolved.
+    pub(crate) fn incoming_domain(
+        &self,
+        vm: &DesiredVm,
+        images: &ImageStore,
+    ) -> StorageResult<IncomingDomain> {
+        let (spec, dir) = (self.domain_spec(vm, images)?, self.of(vm.id));
+        let default_nics = spec.nics.iter().filter(|nic| nic.link == NicLink::HostDefault);
+        let files = vm.images().flat_map(|image| &image.files);
+        let media = files.map(|file| (file.digest.to_string(), images.path(file.digest)));
+        Ok(IncomingDomain {
+            default_nics: default_nics.map(|nic| nic.mac).collect(),
+            media: media.chain([(SEED.to_owned(), dir.join(SEED))]).collect(),
+            nvram: dir.join(NVRAM),
+            spec,
+            dir,
         })
     }
 
@@ -409,7 +429,7 @@ impl VmFiles {
     }
 
     /// Returns the name and path of each directory that the VM's domain XML can refer to.
-    pub fn migration_paths(&self, vm: VmId, images: &ImageStore) -> Vec<(String, String)> {
+    fn definition_paths(&self, vm: VmId, images: &ImageStore) -> Vec<(String, String)> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let pools = self
             .dirs

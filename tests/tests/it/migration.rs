@@ -15,7 +15,7 @@ use novacron_protocol::migration::MigrationProgress;
 use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::guest::{self, worked};
-use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
@@ -417,6 +417,51 @@ fn assert_never_twice(lab: &Lab) -> Result<()> {
     let twice = runs(&lab.hosts[0])? && runs(&lab.hosts[1])? && runs(&lab.hosts[0])?;
     ensure!(!twice, "two copies run");
     Ok(())
+}
+
+/// Root on the source can use the tunnel and change the guest, but gets nothing of the destination.
+#[test]
+fn source_reaches_only_its_own_vm_on_the_destination() -> Result<()> {
+    testing::TWO_HOSTS.run(|lab| {
+        start_worker(lab, 32)?;
+        let fleet = lab.fleet();
+        let vm = fleet.vm(VM)?;
+        let (from, uuid) = (host_of(&vm)?, vm.meta.id.to_string());
+        let source = &lab.host(&from)?.space;
+
+        // The file exists on both hosts, so libvirt itself would open it there.
+        let file = lab.dir().join("private");
+        fs::write(&file, [0; 512])?;
+        virsh(
+            source,
+            &["attach-disk", &uuid, &file.to_string_lossy(), "vdq", "--mode", "readonly", "--live"],
+        )?;
+        let refused = migrate(&fleet).err().context("the destination opened the file")?;
+        ensure!(
+            format!("{refused:#}").contains("disk vdq, which is not in the VM's spec"),
+            "{refused:#}"
+        );
+        fleet.cli.run(&["vm", "stop", VM, "--force"])?;
+        fleet.cli.run(&["vm", "start", VM])?;
+
+        limit_bandwidth(lab, &from, 2)?;
+        fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
+        wait::for_true("the transfer", LIMIT, || {
+            Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some())
+        })?;
+        for command in ["list --all", "capabilities", &format!("destroy {uuid}"), "secret-list"] {
+            let socket = "$(ls /run/novacron/migrations/*/control)";
+            let output = source
+                .shell(&format!("! virsh -c qemu+unix:///system?socket={socket} {command} 2>&1"))?;
+            // virsh replaces the error of a lookup with its own.
+            let refusals = ["may only send its VM", "failed to get domain"];
+            ensure!(refusals.iter().any(|it| output.contains(it)), "{command}: {output}");
+        }
+        remove_bandwidth_limit(lab, &from)?;
+        wait::for_true("the migration", 2 * LIMIT, || Ok(host_of(&fleet.vm(VM)?)? != from))?;
+        wait_settled(&fleet, VM)?;
+        assert_runs_once(lab, &fleet.vm(VM)?)
+    })
 }
 
 /// Partition duration, longer than the usual session idle timeout.

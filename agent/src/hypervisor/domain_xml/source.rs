@@ -7,6 +7,7 @@ use roxmltree::{Document, Node};
 use crate::backend;
 use crate::disk::DiskLocation;
 use crate::disk::native::{NativeDisk, NetworkSource};
+use crate::hypervisor::DomainDisk;
 use crate::hypervisor::xml::{XmlWriter, element};
 
 /// Returns the `type` attribute of the `disk` element.
@@ -17,8 +18,9 @@ pub(crate) const fn disk_type(location: &DiskLocation) -> &'static str {
     }
 }
 
-/// Writes the element. `is_shared` keeps libvirt from changing the owner of a file.
-pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, location: &DiskLocation, is_shared: bool) {
+/// Writes the element. libvirt must not change the owner of a shared file.
+pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, disk: &DomainDisk) {
+    let DomainDisk { location, is_shared, .. } = disk;
     let Some(source) = location.native().map(NativeDisk::source) else {
         let file = location.to_string();
         if !is_shared {
@@ -77,7 +79,6 @@ pub(crate) fn of_disk(xml: &str) -> Option<DiskLocation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::DomainDisk;
     use crate::hypervisor::domain_xml::{self, DomainType};
     use crate::hypervisor::testing::domain_spec;
 

@@ -25,6 +25,7 @@ use super::qemu::QemuMonitor;
 use super::{CallError, CallResult, ownership};
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskCopy, DiskLocation, StorageResult, mirror_target};
+use crate::hypervisor::DomainDisk;
 use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::XmlWriter;
@@ -243,7 +244,10 @@ fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> CallResult<()> {
     let mut xml = XmlWriter::default();
     xml.open("disk", &[("type", source::disk_type(&copy.to))]);
     xml.empty("driver", &[("type", copy.to.resolve().1.as_str())]);
-    source::render(&mut xml, &copy.to, copy.is_shared);
+    source::render(
+        &mut xml,
+        &DomainDisk { is_shared: copy.is_shared, ..DomainDisk::writable(copy.to.clone()) },
+    );
     xml.close("disk");
     let disk = text(&target_of(domain, &copy.from)?)?;
     let xml = xml.into_text();

@@ -35,7 +35,7 @@ use crate::hypervisor::domain_xml::source;
 use crate::hypervisor::migrations::{
     GuestLocation, MigrationDriver, MigrationRoute, SnapshotMetadata,
 };
-use crate::hypervisor::{HypervisorError, HypervisorResult, NicLink, nic_mapping, path_map};
+use crate::hypervisor::{DomainDisk, HypervisorError, HypervisorResult, NicLink, path_map};
 
 /// Time allowed for an aborted migration to end. It usually takes milliseconds, but libvirt waits
 /// up to 15 s for QEMU.
@@ -59,8 +59,7 @@ impl MigrationDriver for Libvirt {
         // Use a separate connection: while one call blocks, libvirt's client may delay other calls
         // on the same connection.
         let connection = self.open(Arc::new(|_| {}))?;
-        let default = network::default_name(self.bridge.as_ref());
-        connection.send(vm, guest, route, default).map_err(|error| match error {
+        connection.send(vm, guest, route).map_err(|error| match error {
             // The local libvirtd is still connected, so do not report it as unreachable. A
             // connection error here refers to the migration destination.
             CallError::Libvirt(error) if connection.is_alive() => {
@@ -188,14 +187,6 @@ impl MigrationDriver for Libvirt {
         self.call(|connection| connection.redefine_snapshots(vm, all))
     }
 
-    fn relocate_snapshot(&self, xml: &str, route: &MigrationRoute) -> HypervisorResult<String> {
-        let xml = path_map::translate(xml, &route.path_map);
-        let default = network::default_name(self.bridge.as_ref());
-        let xml = nic_mapping::replug(&xml, default, &route.nics)
-            .map_err(|error| HypervisorError::Refused(error.to_string()))?;
-        route.binding.rewrite(&xml).map_err(|error| HypervisorError::Refused(error.to_string()))
-    }
-
     fn resolve_link(&self, link: &NicLink) -> HypervisorResult<NicLink> {
         self.call(|connection| network::resolve_link(connection, link, self.bridge.as_ref()))
     }
@@ -208,15 +199,8 @@ impl MigrationDriver for Libvirt {
 }
 
 impl Connection {
-    /// Runs the migration and returns its downtime. `default` names this host's default bridge or
-    /// network.
-    fn send(
-        &self,
-        vm: VmId,
-        guest: MigrationMode,
-        route: &MigrationRoute,
-        default: &str,
-    ) -> CallResult<Duration> {
+    /// Runs the migration and returns its downtime.
+    fn send(&self, vm: VmId, guest: MigrationMode, route: &MigrationRoute) -> CallResult<Duration> {
         let domain = self.domain(vm)?;
         if guest == MigrationMode::Cold {
             ownership::grant(&domain, &domain.xml_desc(0)?)?;
@@ -232,17 +216,12 @@ impl Connection {
         }
         let described = |flags| -> CallResult<String> {
             let secrets = sys::VIR_DOMAIN_XML_SECURE | sys::VIR_DOMAIN_XML_MIGRATABLE;
-            let xml = path_map::flatten_linked(&domain.xml_desc(flags | secrets)?, &route.disks)
-                .map_err(|error| CallError::Refused(error.to_string()))?;
-            let xml = path_map::translate(&xml, &route.path_map);
-            let xml = nic_mapping::replug(&xml, default, &route.nics)
-                .map_err(|error| CallError::Refused(error.to_string()))?;
-            route.binding.rewrite(&xml).map_err(|error| CallError::Refused(error.to_string()))
+            Ok(path_map::translate(&domain.xml_desc(flags | secrets)?, &route.links))
         };
         let uri = |socket| format!("unix://{}", route.socket(socket).display());
         let control = route.socket(MigrationSocket::Control);
         let other = format!("qemu+unix:///system?socket={}", control.display());
-        let migrate_disks = copied_targets(&xml, route);
+        let migrate_disks = targets_of(&xml, route.copied_disks());
         let storage = storage_flags(route, &migrate_disks);
         let parameters = MigrateParameters {
             uri: Some(uri(MigrationSocket::Memory)),
@@ -360,11 +339,13 @@ impl Connection {
     }
 }
 
-/// Returns the target names, such as `vda`, of the disks in the live `xml` that are not shared.
-fn copied_targets(xml: &str, route: &MigrationRoute) -> Vec<String> {
-    let is_copied = |disk: &&str| {
-        source::of_disk(disk).is_some_and(|at| route.copied_disks().any(|it| it.location == at))
-    };
+/// Returns the target names, such as `vda`, that `disks` have in the domain `xml`.
+pub(crate) fn targets_of<'a>(
+    xml: &str,
+    disks: impl Iterator<Item = &'a DomainDisk>,
+) -> Vec<String> {
+    let locations = Vec::from_iter(disks.map(|disk| &disk.location));
+    let is_copied = |disk: &&str| source::of_disk(disk).is_some_and(|at| locations.contains(&&at));
     let copied = adjust::disks(xml).filter(is_copied);
     copied.filter_map(|disk| adjust::attribute(disk, "target", "dev")).map(str::to_owned).collect()
 }
@@ -379,7 +360,7 @@ fn storage_flags(route: &MigrationRoute, copied: &[String]) -> u32 {
     };
     // libvirt recognizes only some file systems as shared. The pool's token proves that both hosts
     // see the same files, and QEMU drops the destination's page cache when it takes a disk over.
-    copy | if route.shared.is_empty() { 0 } else { sys::VIR_MIGRATE_UNSAFE }
+    copy | if route.disks.iter().any(|disk| disk.is_shared) { sys::VIR_MIGRATE_UNSAFE } else { 0 }
 }
 
 /// Whether the domain is off because it migrated. libvirt sets this reason only after the

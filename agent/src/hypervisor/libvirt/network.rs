@@ -82,11 +82,6 @@ pub(super) fn resolve_link(
     }
 }
 
-/// Returns the name of this host's default bridge or network.
-pub(super) fn default_name(bridge: Option<&LocalName>) -> &str {
-    bridge.map_or(DEFAULT, LocalName::as_str)
-}
-
 /// Returns libvirt's default network if it works, else user-mode networking, so that guests always
 /// have outbound access.
 fn host_default(connection: &Connection) -> NicLink {

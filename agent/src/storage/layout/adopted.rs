@@ -89,28 +89,18 @@ impl VmFiles {
         linked.and_then(|()| File::open(self.of(vm))?.sync_all()).map_err(disk)
     }
 
-    /// Determines where a migration must put the files of `vm` that are outside NovaCron's storage.
-    /// A VM has such files, as symlinks, if NovaCron took it over from an existing libvirt domain.
-    /// Returns pairs of (path on this host, path on the destination host).
+    /// Pairs each file of an adopted disk of `vm` with the link to it in the VM's directory.
     ///
     /// # Errors
     /// If a storage pool is unavailable.
-    pub fn linked_disk_paths(
-        &self,
-        vm: &DesiredVm,
-        destination_paths: &[(String, String)],
-    ) -> StorageResult<Vec<(String, String)>> {
-        let mut paths = vec![("vm".to_owned(), self.of(vm.id).join(NVRAM))];
+    pub fn linked_disk_paths(&self, vm: &DesiredVm) -> StorageResult<Vec<(String, String)>> {
+        let mut pairs = Vec::new();
         for data in &vm.spec.disks {
-            let place = data.pool.as_ref().map_or("vm".to_owned(), |pool| format!("pool/{pool}"));
             let location = self.data_disk(vm.id, data)?.location();
-            paths.extend(location.file().map(|path| (place, path.to_owned())));
+            if location.file().is_some_and(Path::is_symlink) {
+                pairs.push((location.resolve().0.to_string(), location.to_string()));
+            }
         }
-        let pair = |(place, path): (String, PathBuf)| {
-            let (_, dir) = destination_paths.iter().find(|(name, _)| *name == place)?;
-            let here = link::resolve(&path).0.to_string_lossy().into_owned();
-            Some((here, format!("{dir}/{}", path.file_name()?.to_string_lossy())))
-        };
-        Ok(paths.into_iter().filter(|(_, path)| path.is_symlink()).filter_map(pair).collect())
+        Ok(pairs)
     }
 }

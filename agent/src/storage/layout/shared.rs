@@ -110,7 +110,7 @@ impl VmFiles {
         for (name, content) in &state.snapshot_firmware {
             self.receive_snapshot_firmware(vm, name, content)?;
         }
-        let paths = path_map::pair(&state.paths, &self.migration_paths(vm, images));
+        let paths = path_map::pair(&state.paths, &self.definition_paths(vm, images));
         let mut snapshots = state.snapshots;
         for snapshot in &mut snapshots {
             snapshot.xml = path_map::translate(&snapshot.xml, &paths);
@@ -162,7 +162,7 @@ impl VmFiles {
             None => !backend.list(&vm.id.to_string())?.is_empty(),
         };
         if is_current {
-            let (epoch, paths) = (vm.epoch, self.migration_paths(vm.id, images));
+            let (epoch, paths) = (vm.epoch, self.definition_paths(vm.id, images));
             let state =
                 SharedVmState { epoch, firmware, snapshots, snapshot_firmware, paths, pools };
             let bytes = record::encode(FORMAT, &state).map_err(failed)?;

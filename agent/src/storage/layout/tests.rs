@@ -145,9 +145,8 @@ fn adopted_disk_is_never_moved_or_deleted() {
     });
     let other = DesiredVm { spec: desired_vm(1).spec, ..vm.clone() };
     assert_eq!(vms.domain_spec(&other, &images).unwrap().detaching, [file.clone().into()]);
-    let theirs = [("vm".to_owned(), "/there".to_owned())];
-    let there = "/there/data-vda.qcow2".to_owned();
-    assert_eq!(vms.linked_disk_paths(&vm, &theirs).unwrap(), [(text(&file), there)]);
+    let link = vms.of(vm.id).join("data-vda.qcow2");
+    assert_eq!(vms.linked_disk_paths(&vm).unwrap(), [(text(&file), text(&link))]);
 
     let away = dir.path().join("away");
     fs::rename(&file, &away).unwrap();
