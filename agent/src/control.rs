@@ -4,6 +4,7 @@ pub(crate) mod bandwidth_caps;
 pub(crate) mod diagnosis;
 pub mod join;
 pub mod members;
+pub(crate) mod repository_link;
 pub mod rpc;
 pub(crate) mod site_peers;
 pub mod throttle;

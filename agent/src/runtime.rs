@@ -53,7 +53,7 @@ use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::site::SiteMessage;
 use novacron_protocol::{Generation, HostId, MemberId, Millis, Name, VmId};
-use novacron_repository::access::StepServer;
+use novacron_repository::access::{StepServer, StoreClient};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
 use novacron_transport::{Identity, IdentityStore};
@@ -73,6 +73,7 @@ use crate::config::Config;
 use crate::control::bandwidth_caps::CappedLink;
 use crate::control::diagnosis::UplinkDiagnosis;
 use crate::control::members::{MembersError, MembersFile};
+use crate::control::repository_link::RepositoryLink;
 use crate::control::rpc::{LoopQuery, RpcHandler};
 use crate::control::site_peers::SitePeers;
 use crate::control::throttle::LinkThrottle;
@@ -184,6 +185,9 @@ pub async fn run_with(
     let trash = files.trash().clone();
 
     let throttle = Arc::new(LinkThrottle::default());
+    let repository_link = Arc::new(RepositoryLink::new());
+    let members_link = Arc::clone(&repository_link);
+    let store_client = StoreClient { throttle: Some(throttle.hook()), members: Some(members_link) };
     let admin_socket = admin_socket::listen(&data_dir)
         .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;
     let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
@@ -194,11 +198,12 @@ pub async fn run_with(
     copier.end_stale_captures();
     let pools = PoolMonitor::new(copier.clone());
     let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx)
-        .with_maintenance(StepServer::new(throttle.hook()));
+        .with_maintenance(StepServer::new(store_client.clone()));
     let local_client = LocalClient { inputs_tx: inputs_tx.clone(), consoles: rpc_handler.clone() };
     let (uplink, links_rx, messages_rx) =
         Uplink::start(Arc::clone(&identity), &data_dir, config.port, members.list(), rpc_handler)
             .map_err(|error| io(Path::new("UDP socket"), error))?;
+    repository_link.connect(&uplink.links());
 
     let needs_images = hypervisor.needs_images();
     let migration_cache =
@@ -206,7 +211,7 @@ pub async fn run_with(
     let (migrations_tx, migrations_rx) = mpsc::channel(1);
     let (wall, (jobs_tx, jobs_rx)) = (Clock::start(), watch::channel(BTreeMap::new()));
     let backups =
-        BackupRunner::new(&data_dir.join("backups"), copier.clone(), throttle.hook(), wall);
+        BackupRunner::new(&data_dir.join("backups"), copier.clone(), store_client.clone(), wall);
     let replica_store = ReplicaStore::open(files.clone(), wall);
     let inbound = MigrationDestination::new(
         workers.clone(),
@@ -257,11 +262,11 @@ pub async fn run_with(
     let threads = |error| io(Path::new("threads"), error);
     let calls = HypervisorCalls::new(workers, inputs_tx.clone());
     let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
-    let restorer = Restorer::new(copier.clone(), throttle.hook());
+    let restorer = Restorer::new(copier.clone(), store_client.clone());
     let local_backups = local_backups::LocalBackupService {
         inputs_tx: inputs_tx.clone(),
         copier: copier.clone(),
-        throttle: throttle.hook(),
+        client: store_client.clone(),
     };
     let mut executor =
         Executor::new(calls, copier, replica_store.clone(), &uplink, journal, outbound, restorer);

@@ -4,13 +4,14 @@ use novacron_protocol::backup::catalog::{
     BackupDisk, BackupMetadata, BackupMetadataError, DesiredBackup, NVRAM_ATTACHMENT, ROOT_DISK,
     TPM_ATTACHMENT, USER_DATA_ATTACHMENT, VOLUME_DISK,
 };
+use novacron_protocol::backup::keys::StoredManifest;
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::storage::replica::ReplicaFileRole;
 use novacron_protocol::vm::{DataDisk, VmSpec};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ByteCount, Name, ObjectId, VcpuCount, VolumeId};
 use novacron_repository::access::OpenError;
-use novacron_repository::store::Throttle;
+use novacron_repository::access::StoreClient;
 use novacron_repository::{
     BackupRequest, DiskSource, Manifest, Progress, Repository, RepositoryError,
 };
@@ -27,13 +28,14 @@ pub(super) struct BackupAttempt {
     pub(super) vm: Option<DesiredVm>,
     pub(super) access: RepositoryAccess,
     pub(super) copier: DiskCopier,
-    pub(super) throttle: Throttle,
+    pub(super) client: StoreClient,
     pub(super) cancel: CancellationToken,
 }
 
 /// A backup whose manifest is in the repository.
 pub(super) struct StoredBackup {
     pub(super) metadata: BackupMetadata,
+    pub(super) manifest: StoredManifest,
     /// Why at least one disk was read completely.
     pub(super) full_read: Option<String>,
     /// False if an earlier attempt stored it, and this host has made another backup since.
@@ -84,8 +86,7 @@ impl BackupAttempt {
         progress: &Progress,
     ) -> Result<StoredBackup, AttemptError> {
         let request = &self.request;
-        let repository =
-            novacron_repository::access::open(&self.access, Some(Throttle::clone(&self.throttle)))?;
+        let repository = novacron_repository::access::open(&self.access, &self.client)?;
         // An earlier attempt may have succeeded without learning of it.
         if repository.confirm_backup(&request.manifest.to_string())?
             && let Some((manifest, metadata)) = self.load(&repository, request.manifest)?
@@ -94,7 +95,12 @@ impl BackupAttempt {
             let full_read = is_full.then(|| "no dirty bitmap was used".to_owned());
             let later = latest.map(|id| self.load(&repository, id)).transpose()?.flatten();
             let is_latest = later.is_none_or(|(_, later)| later.sequence() <= metadata.sequence());
-            return Ok(StoredBackup { metadata, full_read, is_latest });
+            return Ok(StoredBackup {
+                metadata,
+                manifest: self.stored(&manifest),
+                full_read,
+                is_latest,
+            });
         }
         let mut parents = Vec::new();
         for id in latest.into_iter().chain(request.parent.filter(|id| Some(*id) != latest)) {
@@ -113,11 +119,14 @@ impl BackupAttempt {
         let metadata = self.describe(spec, &capture, parent.as_ref().map(|(_, metadata)| metadata));
         metadata.check()?;
         let parent = parent.as_ref().map(|(manifest, _)| manifest);
-        if let Err(error) = self.write(&repository, &capture, &metadata, parent, progress) {
-            // A read error is only a symptom if the capture was interrupted.
-            capture.check()?;
-            return Err(error.into());
-        }
+        let manifest = match self.write(&repository, &capture, &metadata, parent, progress) {
+            Ok(manifest) => self.stored(&manifest),
+            Err(error) => {
+                // A read error is only a symptom if the capture was interrupted.
+                capture.check()?;
+                return Err(error.into());
+            }
+        };
         let full_read = match request.full {
             true => Some("a full read was requested".to_owned()),
             false if self.vm.is_none() => {
@@ -127,7 +136,11 @@ impl BackupAttempt {
                 self.saved_disks(&capture).find_map(|it| Some(it.full_read.as_ref()?.to_string()))
             }
         };
-        Ok(StoredBackup { metadata, full_read, is_latest: true })
+        Ok(StoredBackup { metadata, manifest, full_read, is_latest: true })
+    }
+
+    fn stored(&self, manifest: &Manifest) -> StoredManifest {
+        StoredManifest { scope: self.access.scope, digest: Some(manifest.digest()) }
     }
 
     /// Captures the VM or volume. Returns it with the spec of a VM that can take its disks.
@@ -196,7 +209,8 @@ impl BackupAttempt {
         BackupMetadata {
             origin: self.request.origin.clone(),
             taken_at: capture.at,
-            sequence: Some(BackupMetadata::sequence_after(parent, capture.at)),
+            sequence: Some(BackupMetadata::sequence_after(parent, capture.at))
+                .max(self.request.parent_sequence.map(|it| it.saturating_add(1))),
             point: capture.point,
             spec,
             pin: vm.and_then(|vm| vm.pin.clone()),

@@ -10,7 +10,7 @@ use novacron_guest_files::{FileError, FileOutput, FileReader, ReaderDisk};
 use novacron_protocol::backup::files::BackupFileRequest;
 use novacron_protocol::{Name, ObjectId};
 use novacron_repository::access;
-use novacron_repository::store::Throttle;
+use novacron_repository::access::StoreClient;
 use parking_lot::Mutex;
 
 use super::server::{self, DiskServer};
@@ -69,13 +69,13 @@ impl DiskSlot {
     pub(crate) fn query(
         &self,
         request: &BackupFileRequest,
-        throttle: Option<Throttle>,
+        client: &StoreClient,
         uses_kvm: impl FnOnce() -> bool,
         mut output: impl FnMut(FileOutput) -> bool,
     ) -> Result<(), FileError> {
         let mut slot = self.open.lock();
         let OpenDisk { mut reader, server, .. } =
-            slot.take().map_or_else(|| open(request, throttle, uses_kvm()), Ok)?;
+            slot.take().map_or_else(|| open(request, client, uses_kvm()), Ok)?;
         // Linux takes a disk that it cannot read for one without partitions or file systems.
         let check = || server.state.lock().error.as_ref().map_or(Ok(()), |it| Err(disk_error(it)));
         let result = reader.query(&request.query, |part| check().is_ok() && output(part));
@@ -87,11 +87,13 @@ impl DiskSlot {
 
 fn open(
     request: &BackupFileRequest,
-    throttle: Option<Throttle>,
+    client: &StoreClient,
     uses_kvm: bool,
 ) -> Result<OpenDisk, FileError> {
-    let repository = access::open(&request.repository, throttle).map_err(disk_error)?;
-    let manifest = repository.manifest(&request.manifest.to_string()).map_err(disk_error)?;
+    let repository = access::open(&request.repository, client).map_err(disk_error)?;
+    let manifest = repository
+        .pinned_manifest(&request.manifest.to_string(), request.digest)
+        .map_err(disk_error)?;
     let disk = repository.disk_reader(&manifest, request.disk.as_str()).map_err(disk_error)?;
     let server = DiskServer::start(server::new_socket(), disk).map_err(disk_error)?;
     let disk = ReaderDisk { uri: server::uri(&server.socket), uses_kvm };

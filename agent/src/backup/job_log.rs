@@ -111,7 +111,14 @@ mod tests {
             is_volume: false,
         };
         let [manifest, repository] = [Uuid::new_v4(), Uuid::nil()].map(ObjectId::from_uuid);
-        DesiredBackup { manifest, repository, origin, parent: None, full: false }
+        DesiredBackup {
+            manifest,
+            repository,
+            origin,
+            parent: None,
+            parent_sequence: None,
+            full: false,
+        }
     }
 
     #[test]

@@ -117,7 +117,14 @@ mod tests {
             is_volume: false,
         };
         let [manifest, repository] = [Uuid::new_v4(), Uuid::nil()].map(ObjectId::from_uuid);
-        let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+        let request = DesiredBackup {
+            manifest,
+            repository,
+            origin,
+            parent: None,
+            parent_sequence: None,
+            full: false,
+        };
         BackupReport { request, outcome: BackupOutcome::Failed { reason: "no space".to_owned() } }
     }
 

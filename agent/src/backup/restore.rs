@@ -19,7 +19,7 @@ use novacron_daemon::clock;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, VmId};
-use novacron_repository::store::Throttle;
+use novacron_repository::access::StoreClient;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,7 @@ use crate::storage::copy::DiskCopier;
 /// The event loop's interface to this host's restores.
 pub(crate) struct Restorer {
     copier: DiskCopier,
-    throttle: Throttle,
+    client: StoreClient,
     jobs: BTreeMap<VmId, Arc<JobContext>>,
     file_locks: BTreeMap<VmId, Weak<Mutex<()>>>,
     changed: Arc<Notify>,
@@ -39,9 +39,9 @@ pub(crate) struct Restorer {
 }
 
 impl Restorer {
-    pub(crate) fn new(copier: DiskCopier, throttle: Throttle) -> Self {
+    pub(crate) fn new(copier: DiskCopier, client: StoreClient) -> Self {
         let (jobs, file_locks) = (BTreeMap::new(), BTreeMap::new());
-        Self { copier, throttle, jobs, file_locks, changed: Arc::default(), synced: None }
+        Self { copier, client, jobs, file_locks, changed: Arc::default(), synced: None }
     }
 
     /// Starts and stops jobs to match the desired state, and passes their progress to `core`.
@@ -87,11 +87,10 @@ impl Restorer {
 
     fn start(&mut self, context: JobContext) -> Arc<JobContext> {
         let job = Arc::new(context);
-        let (own, lock, throttle) =
-            (Arc::clone(&job), self.file_lock(job.vm), Arc::clone(&self.throttle));
+        let (own, lock, client) = (Arc::clone(&job), self.file_lock(job.vm), self.client.clone());
         let spawned = std::thread::Builder::new().name("restore".to_owned()).spawn(move || {
             let _files = lock.lock();
-            job::run(&own, &throttle);
+            job::run(&own, &client);
         });
         if let Err(error) = spawned {
             job.report(false, Some(format!("cannot start a thread: {error}; restart the agent")));

@@ -1,6 +1,6 @@
 //! Runs this host's backups: queues them, retries them after an interruption, and reports them.
 //!
-//! A backup needs only the journaled desired state and its repository, not the control plane.
+//! A backup needs only the journaled desired state and a way to its repository.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,13 +15,14 @@ use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupOutcome, BackupProgress, BackupReport, BackupStatistics,
     DesiredBackup,
 };
+use novacron_protocol::backup::keys::StoredManifest;
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
 use novacron_repository::Progress;
-use novacron_repository::store::Throttle;
+use novacron_repository::access::StoreClient;
 use novacron_transport::Links;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -48,7 +49,7 @@ pub(crate) struct BackupRunner(Arc<RunnerState>);
 
 struct RunnerState {
     copier: DiskCopier,
-    throttle: Throttle,
+    client: StoreClient,
     clock: Clock,
     log: JobLog,
     outbox: ReportOutbox,
@@ -78,11 +79,11 @@ enum BackupActivity {
 }
 
 impl BackupRunner {
-    pub(crate) fn new(dir: &Path, copier: DiskCopier, throttle: Throttle, clock: Clock) -> Self {
+    pub(crate) fn new(dir: &Path, copier: DiskCopier, client: StoreClient, clock: Clock) -> Self {
         let log = JobLog(dir.to_owned());
         Self(Arc::new(RunnerState {
             copier,
-            throttle,
+            client,
             clock,
             outbox: ReportOutbox::new(log.clone()),
             log,
@@ -162,7 +163,14 @@ impl BackupRunner {
             started_at,
             is_volume: false,
         };
-        let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+        let request = DesiredBackup {
+            manifest,
+            repository,
+            origin,
+            parent: None,
+            parent_sequence: None,
+            full: false,
+        };
         let cancel = CancellationToken::new();
         let _guard = cancel.clone().drop_guard();
         tokio::spawn(self.clone().execute(request, cancel)).await.unwrap_or_else(|it| failed(&it))
@@ -187,10 +195,14 @@ impl BackupRunner {
         let (backup, vm) = (request.manifest, &request.origin.vm_name);
         self.save(&request, None).await;
         let outcome = match self.retry(&request, &cancel).await {
-            Ok((metadata, statistics)) => {
+            Ok((metadata, stored_manifest, statistics)) => {
                 let BackupStatistics { read, stored, full_read, .. } = &statistics;
                 tracing::info!(%vm, %backup, %read, %stored, full_read, "backup complete");
-                BackupOutcome::Complete { metadata: Box::new(metadata), statistics }
+                BackupOutcome::Complete {
+                    metadata: Box::new(metadata),
+                    statistics,
+                    stored: stored_manifest,
+                }
             }
             Err(error) => {
                 tracing::warn!(%vm, %backup, %error, "backup failed");
@@ -217,7 +229,7 @@ impl BackupRunner {
         &self,
         request: &DesiredBackup,
         cancel: &CancellationToken,
-    ) -> Result<(BackupMetadata, BackupStatistics), AttemptError> {
+    ) -> Result<(BackupMetadata, StoredManifest, BackupStatistics), AttemptError> {
         let (started, mut statistics) = (Instant::now(), BackupStatistics::default());
         let (mut stalled_since, mut delay) = (None, RETRY_DELAY_MIN);
         let rollbacks = self.0.assignment.lock().vm(request.origin.vm).map(|vm| vm.rollbacks);
@@ -227,10 +239,11 @@ impl BackupRunner {
             statistics.read += ByteCount(progress.read_bytes());
             statistics.stored += ByteCount(progress.stored_bytes());
             let error = match result {
-                Ok(StoredBackup { metadata, full_read, .. }) => {
+                Ok(StoredBackup { metadata, manifest, full_read, .. }) => {
                     let duration_ms = started.elapsed().into();
                     return Ok((
                         metadata,
+                        manifest,
                         BackupStatistics { duration_ms, full_read, ..statistics },
                     ));
                 }
@@ -296,16 +309,17 @@ impl BackupRunner {
     ) -> Result<BackupAttempt, AttemptError> {
         let known = self.0.assignment.lock();
         let access = known.desired.repositories.iter().find(|it| it.id == request.repository);
-        let access = access.ok_or(AttemptError::NoRepository)?.clone();
+        let access = access.and_then(|it| it.for_backups_of(&request.origin.project));
+        let access = access.ok_or(AttemptError::NoRepository)?;
         let vm = match known.vm(request.origin.vm) {
             _ if request.origin.is_volume => None,
             None => return Err(AttemptError::VmGone),
             Some(vm) if !known.ready.contains(&vm.id) => return Err(AttemptError::VmBusy),
             vm => vm.cloned(),
         };
-        let (copier, throttle) = (self.0.copier.clone(), Arc::clone(&self.0.throttle));
+        let (copier, client) = (self.0.copier.clone(), self.0.client.clone());
         let (request, cancel) = (request.clone(), cancel.clone());
-        Ok(BackupAttempt { request, vm, access, copier, throttle, cancel })
+        Ok(BackupAttempt { request, vm, access, copier, client, cancel })
     }
 
     fn set_activity(&self, request: &DesiredBackup, activity: BackupActivity) {

@@ -9,15 +9,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::backup::catalog::BackupMetadata;
-use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
+use novacron_protocol::backup::keys::KeyScope;
+use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::wire::site::FailoverDisks;
-use novacron_protocol::{Name, ObjectId, VmId};
-use novacron_repository::access::{self, OpenError};
+use novacron_protocol::{Digest, Name, ObjectId, VmId};
+use novacron_repository::access::{self, OpenError, StoreClient};
 use novacron_repository::{Manifest, RepositoryError};
 
-/// A repository, and the VMs whose backups may be taken from it.
+/// One scope of a repository, and the VMs whose backups may be taken from it.
 #[derive(Debug, Clone)]
 pub(crate) struct BackupSource {
     pub(crate) access: RepositoryAccess,
@@ -39,6 +40,7 @@ pub(crate) enum SearchScope {
 pub(crate) struct FoundBackup {
     pub(crate) id: ObjectId,
     pub(crate) access: RepositoryAccess,
+    pub(crate) digest: Digest,
     pub(crate) metadata: BackupMetadata,
 }
 
@@ -53,13 +55,8 @@ pub(crate) struct SearchResult {
 
 enum SearchEvent {
     Found(Box<FoundBackup>),
-    /// The repository with this id was read, or failed with this error.
-    Ended(ObjectId, Option<String>),
-}
-
-/// Whether a restore from `repository` works without the uplink.
-pub(crate) fn is_local(repository: &RepositoryAccess) -> bool {
-    repository.is_in_site || !matches!(repository.location, RepositoryLocation::S3 { .. })
+    /// The source at this position was read, or failed with this error.
+    Ended(usize, Option<String>),
 }
 
 /// Returns the repositories that the schedules and failover plans of `vms` name. Any other may
@@ -85,24 +82,24 @@ pub(crate) fn sources<'a>(
             source.projects.insert(vm.id, project.to_owned());
         }
     }
-    all.retain(|source| !source.projects.is_empty());
-    all
+    all.iter().flat_map(BackupSource::by_scope).collect()
 }
 
 /// Reads `sources`, starting with their newest backups. Blocks for at most `limit`.
 pub(crate) fn search(
     sources: Vec<BackupSource>,
     scope: SearchScope,
+    client: &StoreClient,
     limit: Duration,
 ) -> SearchResult {
     let deadline = Instant::now() + limit;
     let (events_tx, events_rx) = mpsc::channel();
     let (mut result, mut pending) = (SearchResult::default(), BTreeMap::new());
-    for source in sources {
-        let (id, own_tx) = (source.access.id, events_tx.clone());
+    for (id, source) in sources.into_iter().enumerate() {
+        let (client, own_tx) = (client.clone(), events_tx.clone());
         pending.insert(id, source.access.name.clone());
         let spawned = thread::Builder::new().name("search".to_owned()).spawn(move || {
-            if let Some(ended) = source.read(scope, deadline, &own_tx).transpose() {
+            if let Some(ended) = source.read(scope, &client, deadline, &own_tx).transpose() {
                 let _ = own_tx.send(SearchEvent::Ended(id, ended.err().map(|it| it.to_string())));
             }
         });
@@ -130,19 +127,47 @@ pub(crate) fn search(
     let late =
         |name: &Name| format!("repository {name} is unreachable, or too slow to read in full");
     result.problems.extend(pending.values().map(late));
+    result.problems.sort();
+    result.problems.dedup();
     result.backups.sort_by_key(|backup| Reverse(backup.metadata.sequence()));
     result
 }
 
 impl BackupSource {
+    /// Whether the site's hosts write to this scope now. A revoked host may have the keys of the others.
+    pub(crate) fn is_current(&self) -> bool {
+        let writable = &self.access.keys.writable;
+        writable.is_empty() || writable.values().any(|scope| *scope == self.access.scope)
+    }
+
+    /// Splits a whole repository into the scopes of its VMs' projects whose keys this host has.
+    fn by_scope(&self) -> Vec<Self> {
+        let mut scopes = BTreeMap::<KeyScope, BTreeMap<_, _>>::new();
+        for (vm, project) in &self.projects {
+            let current = project.parse().ok().and_then(|name| self.access.for_backups_of(&name));
+            let Some(current) = current.map(|it| it.scope) else { continue };
+            let project_of = |scope: &KeyScope| scope.site().map(|it| it.project);
+            let earlier =
+                self.access.keys.scopes.keys().filter(|it| project_of(it) == project_of(&current));
+            for scope in earlier.chain([&current]) {
+                scopes.entry(*scope).or_default().insert(*vm, project.clone());
+            }
+        }
+        scopes
+            .into_iter()
+            .map(|(scope, projects)| Self { access: self.access.in_scope(scope), projects })
+            .collect()
+    }
+
     /// Sends the backups in `scope`. Returns `None` if the `deadline` passes first.
     fn read(
         &self,
         scope: SearchScope,
+        client: &StoreClient,
         deadline: Instant,
         events_tx: &mpsc::Sender<SearchEvent>,
     ) -> Result<Option<()>, OpenError> {
-        let repository = access::open(&self.access, None)?;
+        let repository = access::open(&self.access, client)?;
         let (ids, last) = match scope {
             SearchScope::After(last) => (repository.list_newest_first()?, last),
             SearchScope::Only(id) => (vec![id.to_string()], None),
@@ -157,7 +182,12 @@ impl BackupSource {
                 other => other?,
             };
             if let Some(metadata) = self.own_metadata(&manifest) {
-                let backup = FoundBackup { id, access: self.access.clone(), metadata };
+                let backup = FoundBackup {
+                    id,
+                    access: self.access.clone(),
+                    digest: manifest.digest(),
+                    metadata,
+                };
                 // The search may have ended.
                 let _ = events_tx.send(SearchEvent::Found(Box::new(backup)));
             }

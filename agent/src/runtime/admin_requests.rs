@@ -16,7 +16,7 @@ use novacron_protocol::{Name, VmId};
 use tokio::sync::oneshot;
 
 use super::calls::HypervisorCalls;
-use super::local_backups::{self, LocalBackupService};
+use super::local_backups::LocalBackupService;
 use super::local_vms::{find, vms};
 use crate::blocking;
 use crate::hypervisor::{Hypervisor, HypervisorError, HypervisorResult};
@@ -102,7 +102,7 @@ pub(super) fn handle(
         LocalRequest::Site => LocalResponse::Site(site(core, now, host, uplink)),
         LocalRequest::TakeOver { host } => take_over(core, now, origin, &host),
         LocalRequest::Backups { vm } => match find(core, &vm) {
-            Some(vm) => return local_backups::list(core, vm.id, response_tx),
+            Some(vm) => return backups.list(core, vm.id, response_tx),
             None => unknown(core, &vm),
         },
         LocalRequest::Restore { backup } => {

@@ -32,7 +32,6 @@ use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent, HypervisorRe
 use crate::migration::{MigrationQuery, MigrationRequest, SourceAttempt};
 use crate::network::client::NetworkReadiness;
 use crate::storage::capacity::{self, DiskCapacity};
-use crate::storage::layout;
 use crate::storage::trash;
 use crate::telemetry::collect::AssignedVms;
 
@@ -338,8 +337,7 @@ impl Agent {
         };
         match query {
             MigrationQuery::Prepare(response_tx) if !is_expected => {
-                let (nics, binding) = Default::default();
-                let _ = response_tx.send((DestinationReadiness::Unexpected, nics, binding));
+                let _ = response_tx.send(DestinationReadiness::Unexpected);
             }
             MigrationQuery::HandOver(response_tx) if !is_expected => {
                 let _ = response_tx.send(false);
@@ -356,11 +354,8 @@ impl Agent {
                     NetworkReadiness::Pending => DestinationReadiness::Preparing,
                     NetworkReadiness::Failed(reason) => DestinationReadiness::Failed(reason),
                 };
-                let local =
-                    self.core.vm(vm).map(|(it, _)| (layout::nics(it), self.files.binding(it)));
-                let (nics, binding) = local.unwrap_or_default();
                 // The requester may have disconnected.
-                let _ = response_tx.send((readiness, nics, binding));
+                let _ = response_tx.send(readiness);
             }
             MigrationQuery::HandOver(response_tx) => {
                 let taken = self.core.handle_handover(now, vm, from, attempt);

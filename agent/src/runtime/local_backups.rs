@@ -8,7 +8,7 @@ use novacron_daemon::clock;
 use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::wire::local::{LocalBackup, LocalBackups, LocalResponse};
 use novacron_protocol::{ObjectId, OperationId, UtcTime, VmId};
-use novacron_repository::store::Throttle;
+use novacron_repository::access::StoreClient;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -31,7 +31,7 @@ const NO_REPOSITORY: &str = "a host knows only the repositories of its VMs' back
 pub(super) struct LocalBackupService {
     pub(super) inputs_tx: mpsc::Sender<LoopInput>,
     pub(super) copier: DiskCopier,
-    pub(super) throttle: Throttle,
+    pub(super) client: StoreClient,
 }
 
 impl LocalBackupService {
@@ -56,7 +56,7 @@ impl LocalBackupService {
         let sources = search::sources(core.desired(), core.vms().map(|(vm, _)| vm));
         let (service, origin) = (self.clone(), origin.to_owned());
         tokio::spawn(async move {
-            let mut found = find(sources, SearchScope::Only(backup)).await;
+            let mut found = service.find(sources, SearchScope::Only(backup)).await;
             let Some(backup) = found.backups.pop() else {
                 found.problems.insert(0, format!("found no backup {backup} of a VM of this host"));
                 let _ = response_tx.send(LocalResponse::Rejected(found.problems.join("; ")));
@@ -104,8 +104,8 @@ impl LocalBackupService {
     }
 
     async fn run(self, job: LocalRestore, (vm, id): (VmId, OperationId), subject: String) {
-        let (own, throttle) = (job.clone(), self.throttle);
-        let mut work = pin!(blocking::run_long(move || own.run(&throttle)));
+        let (own, client) = (job.clone(), self.client);
+        let mut work = pin!(blocking::run_long(move || own.run(&client)));
         let error = loop {
             match timeout(PROGRESS_INTERVAL, &mut work).await {
                 Ok(Ok(result)) => break result.err().map(|error| error.to_string()),
@@ -137,29 +137,40 @@ impl LocalBackupService {
         });
         let _ = reported.await;
     }
-}
 
-/// Lists the backups of `vm`. Returns at once, and responds later.
-pub(super) fn list(core: &HostReconciler, vm: VmId, response_tx: oneshot::Sender<LocalResponse>) {
-    let sources = search::sources(core.desired(), core.vm(vm).map(|(vm, _)| &**vm));
-    tokio::spawn(async move {
-        let SearchResult { backups, problems } = find(sources, SearchScope::After(None)).await;
-        let item = |FoundBackup { id, access, metadata }| LocalBackup {
-            id,
-            repository: access.name,
-            taken_at: UtcTime(metadata.taken_at),
-            consistency: metadata.consistency,
-        };
-        let items = backups.into_iter().map(item).collect();
-        let _ = response_tx.send(LocalResponse::Backups(LocalBackups { items, problems }));
-    });
-}
-
-async fn find(sources: Vec<BackupSource>, scope: SearchScope) -> SearchResult {
-    let failed = |problem: String| SearchResult { backups: Vec::new(), problems: vec![problem] };
-    if sources.is_empty() {
-        return failed(NO_REPOSITORY.to_owned());
+    /// Lists the backups of `vm`. Returns at once, and responds later.
+    pub(super) fn list(
+        &self,
+        core: &HostReconciler,
+        vm: VmId,
+        response_tx: oneshot::Sender<LocalResponse>,
+    ) {
+        let sources = search::sources(core.desired(), core.vm(vm).map(|(vm, _)| &**vm));
+        let service = self.clone();
+        tokio::spawn(async move {
+            let SearchResult { backups, problems } =
+                service.find(sources, SearchScope::After(None)).await;
+            let item = |FoundBackup { id, access, metadata, .. }| LocalBackup {
+                id,
+                repository: access.name,
+                taken_at: UtcTime(metadata.taken_at),
+                consistency: metadata.consistency,
+            };
+            let items = backups.into_iter().map(item).collect();
+            let _ = response_tx.send(LocalResponse::Backups(LocalBackups { items, problems }));
+        });
     }
-    let found = blocking::run_long(move || search::search(sources, scope, SEARCH_TIME_MAX)).await;
-    found.unwrap_or_else(|error| failed(error.to_string()))
+
+    async fn find(&self, sources: Vec<BackupSource>, scope: SearchScope) -> SearchResult {
+        let failed =
+            |problem: String| SearchResult { backups: Vec::new(), problems: vec![problem] };
+        if sources.is_empty() {
+            return failed(NO_REPOSITORY.to_owned());
+        }
+        let client = self.client.clone();
+        let found =
+            blocking::run_long(move || search::search(sources, scope, &client, SEARCH_TIME_MAX))
+                .await;
+        found.unwrap_or_else(|error| failed(error.to_string()))
+    }
 }

@@ -10,7 +10,6 @@ use novacron_protocol::wire::desired::{DesiredSet, DesiredVersion, DesiredVm};
 use novacron_protocol::wire::site::FailoverDisks;
 use tokio::sync::watch;
 
-use crate::backup::search::is_local;
 use crate::control::uplink::MemberBlobs;
 use crate::replication::ReplicaTimes;
 use crate::storage::images::ImageStore;
@@ -73,10 +72,9 @@ impl StandbyStock {
                             .is_none_or(|it| it.suits_standby(&vm.replicated_disks()))
                     })
             }
-            Some(FailoverDisks::Backup(restore)) => set
-                .repositories
-                .iter()
-                .any(|it| it.id == restore.repository && (has_uplink || is_local(it))),
+            Some(FailoverDisks::Backup(restore)) => set.repositories.iter().any(|it| {
+                it.id == restore.repository && (has_uplink || it.is_local(restore.stored.scope))
+            }),
             Some(FailoverDisks::Shared | FailoverDisks::Fresh) | None => true,
         };
         let has_images = |vm: &DesiredVm| {

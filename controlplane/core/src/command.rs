@@ -181,7 +181,9 @@ impl Command {
                 RepositoryCommand::Start { .. }
                 | RepositoryCommand::Record { .. }
                 | RepositoryCommand::Finish { .. }
-                | RepositoryCommand::ExportKey { .. },
+                | RepositoryCommand::ExportKey { .. }
+                | RepositoryCommand::RotateKeys { .. }
+                | RepositoryCommand::LendKeys { .. },
             ) => Version::FIRST,
             Self::Schedule(
                 ScheduleCommand::RunNow { .. }

@@ -6,6 +6,7 @@ mod access;
 mod activity;
 mod alert;
 mod backup;
+mod backup_keys;
 mod cloud;
 mod cluster_move;
 mod cost;
@@ -55,6 +56,7 @@ use novacron_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use self::backup_keys::BackupKeyLedger;
 use self::idempotency::RequestLog;
 pub(crate) use self::site::TakeoverNews;
 use crate::audit::AuditLog;
@@ -134,6 +136,8 @@ pub struct State {
     pub(crate) trash: Trash,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) sites: SiteLedger,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) backup_keys: BackupKeyLedger,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -524,7 +528,8 @@ impl State {
             backups: self.desired_backups(host.meta.id),
             repositories: self
                 .repositories_on(host.meta.id)
-                .map(|it| it.access().for_site(Some(host.site_name())))
+                .iter()
+                .map(|(repository, projects)| self.desired_access(repository, host, projects))
                 .collect(),
         }))
     }

@@ -45,6 +45,7 @@ use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, 
 use crate::rpc::admission::{Admission, addresses, revoked_in};
 use crate::rpc::authority::HostAuthorizer;
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
+use crate::rpc::repository_relay::RepositoryRelay;
 use crate::rpc::sessions::{ClusterInfo, MetricsServices, SessionServer};
 use crate::rpc::site_links::SiteLinks;
 use crate::secrets::{Keyring, KeyringError};
@@ -217,6 +218,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         identity: Arc::clone(&identity),
         auditor: auditor.clone(),
         authorizer: HostAuthorizer::new(cluster.clone(), blobs.clone(), auditor.clone()),
+        repositories: RepositoryRelay::new(cluster.clone(), keyring.clone(), auditor.clone()),
         audit: audit.clone(),
         blobs: blobs.clone(),
         metrics: SetOnce::new(),

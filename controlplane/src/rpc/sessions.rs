@@ -42,6 +42,7 @@ use crate::raft::{RaftHandle, SnapshotRejection};
 use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::authority::{AllowedImages, HostAuthorizer};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
+use crate::rpc::repository_relay::RepositoryRelay;
 use crate::rpc::site_links::SiteLinks;
 use crate::rpc::witness::Witness;
 use crate::secrets::Keyring;
@@ -68,6 +69,7 @@ pub struct SessionServer {
     pub identity: Arc<IdentityStore>,
     pub auditor: Auditor,
     pub authorizer: HostAuthorizer,
+    pub repositories: RepositoryRelay,
     pub audit: AuditArchive,
     pub blobs: BlobStore,
     pub upgrades: UpgradeService,
@@ -406,6 +408,12 @@ impl SessionServer {
             }
             (CallRequest::RecordBackup(report), Peer::Host(host)) => {
                 self.record_backup(host, report).await.map_or_else(reject, |()| CallResponse::Done)
+            }
+            (CallRequest::RepositoryObject(request), Peer::Host(host)) => {
+                return Box::pin(self.repositories.serve(host, *request, call)).await;
+            }
+            (CallRequest::RepositoryKey { repository, scope }, Peer::Host(host)) => {
+                Box::pin(self.repositories.key(host, repository, scope)).await
             }
             (CallRequest::ScheduleRuns(reports), Peer::Host(host)) => {
                 let command = Command::Schedule(ScheduleCommand::Report { host, reports });

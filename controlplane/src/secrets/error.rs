@@ -10,6 +10,9 @@ use crate::cluster::ClusterError;
 /// Failure to encrypt or decrypt a value, or to manage a key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringError {
+    /// A key must not be given to a host.
+    #[error("{0}")]
+    Withheld(&'static str),
     /// The value is forged or damaged, has another purpose, or its key is retired.
     #[error("an encrypted value is not valid")]
     Invalid,

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_controlplane_core::command::KeyCommand;
+use novacron_controlplane_core::command::{KeyCommand, RepositoryCommand};
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::backup::repository::Repository;
 use novacron_controlplane_core::resources::identity::secret::DataKey;
 use novacron_controlplane_core::state::sealed::SealPurpose;
-use novacron_controlplane_core::{Envelope, State};
+use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
+use novacron_protocol::backup::keys::KeyScope;
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
 use novacron_protocol::power::BmcPassword;
@@ -20,7 +21,8 @@ use novacron_protocol::storage::pool::{DesiredPool, PoolSecret};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::site::SitePeer;
-use novacron_protocol::{Digest, MemberId};
+use novacron_protocol::{Digest, HostId, MemberId};
+use novacron_repository::access::derive_host_keys;
 use tokio::sync::watch;
 
 use super::error::KeyringError;
@@ -190,7 +192,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Decrypts the secrets of a repository without waiting.
+    /// Gives a host its keys and credentials for a repository, without waiting.
     pub(crate) fn open_repository(
         &self,
         access: &mut RepositoryAccess,
@@ -199,10 +201,33 @@ impl Keyring {
             let plain = self.open_cached(SealPurpose::Repository, &sealed)?;
             access.secrets = serde_json::from_slice(&plain).map_err(|_| KeyringError::Invalid)?;
         }
-        Ok(())
+        derive_host_keys(access).map_err(|_| KeyringError::Invalid)
     }
 
-    /// Returns the decrypted data for opening a repository.
+    /// Returns what `host` needs to open `scope`, or only to list the repository. The key of another
+    /// site is recorded first, so that revoking the host rotates it.
+    pub(crate) async fn access_for_host(
+        &self,
+        repository: &Repository,
+        host: HostId,
+        scope: Option<KeyScope>,
+    ) -> Result<RepositoryAccess, KeyringError> {
+        let state = self.cluster.state();
+        let host = state.host(host).ok_or(KeyringError::Withheld("the host was removed"))?;
+        if scope == Some(KeyScope::Unscoped) && repository.spec.is_scoped {
+            return Err(KeyringError::Withheld("no host gets the key of this repository"));
+        }
+        if let Some(site) = scope.and_then(|scope| state.unrecorded_loan(repository, host, scope)) {
+            Box::pin(self.propose(RepositoryCommand::LendKeys { host: host.meta.id, site }))
+                .await?;
+        }
+        let mut access = state.host_access(repository, host).in_scope(scope.unwrap_or_default());
+        access.keys.scopes.extend(scope.map(|scope| (scope, None)));
+        (access.secrets, access.sealed) = (self.repository_access(repository).await?.secrets, None);
+        self.open_repository(&mut access).map(|()| access)
+    }
+
+    /// Returns the data with which a member opens a repository.
     pub(crate) async fn repository_access(
         &self,
         repository: &Repository,
@@ -274,7 +299,7 @@ impl Keyring {
     }
 
     /// Proposes a command and waits until this member has applied it.
-    pub(super) async fn propose(&self, command: KeyCommand) -> Result<(), KeyringError> {
+    pub(super) async fn propose(&self, command: impl Into<Command>) -> Result<(), KeyringError> {
         let envelope = Envelope::system(self.clock.timestamp(), command.into());
         let written = self.cluster.propose(envelope).await?;
         self.cluster.state_after(written.index).await?;

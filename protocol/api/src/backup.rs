@@ -31,6 +31,9 @@ pub struct BackupView {
     pub state: BackupState,
     /// Why the backup failed, or how it is damaged.
     pub error: Option<String>,
+    /// Why the backup may be forged. It can be restored on request, but no failover uses it.
+    #[serde(default)]
+    pub distrust: Option<String>,
     pub vm: VmId,
     /// The VM's current name, or its name in the backup if `vm_exists` is false.
     pub vm_name: Name,

@@ -1,7 +1,7 @@
 //! Backup repositories and their maintenance.
 
 use novacron_protocol::backup::repository::RepositorySettings;
-use novacron_protocol::{ByteCount, ObjectId, UtcTime};
+use novacron_protocol::{ByteCount, Name, ObjectId, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::BackupView;
@@ -59,4 +59,12 @@ pub struct PrunePreview {
     pub kept: usize,
     /// The oldest 1,000 of the expired backups that the caller may read.
     pub backups: Vec<BackupView>,
+}
+
+/// Request to rotate the keys with which hosts write backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RotateBackupKeys {
+    /// `null` for all sites.
+    pub site: Option<Name>,
 }

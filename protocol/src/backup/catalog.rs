@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::keys::StoredManifest;
 use crate::encoding::codec::CodecError;
 use crate::encoding::tagged::{self, is_default};
 use crate::limits::{COMMAND_BYTES_MAX, DISKS_MAX, TEXT_LEN_MAX};
@@ -209,6 +210,9 @@ pub struct DesiredBackup {
     pub origin: BackupOrigin,
     /// The VM's latest manifest according to the catalog. The host may know a newer one.
     pub parent: Option<ObjectId>,
+    /// The sequence number of `parent`, which may be in a scope that the host cannot read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent_sequence: Option<u64>,
     /// Whether to ignore the dirty bitmaps, and to verify the stored data that is reused.
     pub full: bool,
 }
@@ -229,6 +233,8 @@ pub enum BackupOutcome {
     Complete {
         metadata: Box<BackupMetadata>,
         statistics: BackupStatistics,
+        #[serde(default, skip_serializing_if = "is_default")]
+        stored: StoredManifest,
     },
     Failed {
         reason: String,
@@ -242,7 +248,7 @@ impl BackupReport {
     /// If a text is too long, or the metadata is invalid or belongs to another request.
     pub fn check(&self) -> Result<(), BackupMetadataError> {
         let text = match &self.outcome {
-            BackupOutcome::Complete { metadata, statistics } => {
+            BackupOutcome::Complete { metadata, statistics, .. } => {
                 metadata.check()?;
                 require(metadata.origin == self.request.origin, "origin")?;
                 statistics.full_read.as_ref()

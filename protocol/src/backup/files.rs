@@ -9,7 +9,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::repository::RepositoryAccess;
-use crate::{Name, ObjectId};
+use crate::{Digest, Name, ObjectId};
 
 /// Longest path, as in Linux.
 pub const FILE_PATH_BYTES_MAX: usize = 4096;
@@ -23,6 +23,8 @@ pub const FILE_QUERY_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct BackupFileRequest {
     pub repository: RepositoryAccess,
     pub manifest: ObjectId,
+    /// The digest that the manifest must have, if it is known.
+    pub digest: Option<Digest>,
     pub disk: Name,
     pub query: FileQuery,
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::catalog::BackupMetadata;
+use super::keys::{KeyScope, ManifestSignature};
 use super::repository::RepositoryAccess;
 use crate::{ByteCount, Digest, ObjectId, Timestamp};
 
@@ -23,7 +24,7 @@ pub fn parse_control_plane_id(id: &str) -> Option<(&str, Timestamp)> {
     Some((cluster, Timestamp(at.parse().ok()?)))
 }
 
-/// One access to a repository.
+/// One access to a repository. The steps from `Describe` on work in [`RepositoryAccess::scope`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceStep {
     /// Initialises the repository, unless it exists.
@@ -37,7 +38,12 @@ pub enum MaintenanceStep {
         recipient: Digest,
         wrapped: Vec<u8>,
     },
+    /// Lists the backups of all scopes.
     List,
+    /// Lists the scopes that have data, or only those in which a reader has found damage.
+    ListScopes {
+        damaged: bool,
+    },
     /// Reads the metadata of VM backups.
     Describe(Vec<String>),
     /// Records whether each backup is protected.
@@ -52,8 +58,9 @@ pub enum MaintenanceStep {
     Verify(Vec<String>),
     /// Verifies only the packs that readers have marked as damaged.
     FindDamage(Vec<String>),
+    /// Copies backups, each with the digest that its manifest must have.
     Copy {
-        backups: Vec<String>,
+        backups: Vec<(String, Option<Digest>)>,
         to: Box<RepositoryAccess>,
     },
 }
@@ -61,11 +68,15 @@ pub enum MaintenanceStep {
 /// The result of a [`MaintenanceStep`]. Each step sets only the fields that apply to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepOutput {
-    /// The backups that were listed, deleted, found intact or copied.
+    /// The backups that were deleted, found intact or copied.
     pub backups: BTreeSet<String>,
+    /// The listed scopes, with their backups if those were listed too.
+    pub listed: BTreeMap<KeyScope, BTreeSet<String>>,
     /// The listed backups that are protected.
-    pub protected: BTreeSet<String>,
-    pub metadata: BTreeMap<String, BackupMetadata>,
+    pub protected: BTreeMap<KeyScope, BTreeSet<String>>,
+    pub described: BTreeMap<String, DescribedBackup>,
+    /// The digests of the manifests that were found intact.
+    pub digests: BTreeMap<String, Digest>,
     /// The backups that cannot be read or deleted, with the cause.
     pub damaged: BTreeMap<String, String>,
     pub freed: ByteCount,
@@ -75,6 +86,14 @@ pub struct StepOutput {
     pub damaged_pack: Option<String>,
     /// Size of the data that pruning has left.
     pub stored: ByteCount,
+}
+
+/// What the manifest of a VM backup says.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribedBackup {
+    pub metadata: BackupMetadata,
+    pub digest: Digest,
+    pub signature: Option<ManifestSignature>,
 }
 
 /// Asks a host for the result of a step. The host cancels a step that nobody asks about any more.

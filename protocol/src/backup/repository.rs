@@ -4,8 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::keys::{HostKeys, KeyScope};
+use crate::encoding::tagged::is_default;
 use crate::identity::secret::Sealed;
-use crate::{Name, ObjectId};
+use crate::{Millis, Name, ObjectId};
 
 /// Where a repository is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -77,17 +79,25 @@ pub struct RepositorySettings {
     pub projects: Vec<Name>,
     #[serde(default)]
     pub retention: RetentionPolicy,
+    /// Hours for which a new backup is not pruned and displaces no older one. That leaves time to
+    /// revoke a stolen host. The default is 24.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_age_hours: Option<u32>,
+    /// Whether hosts open the location themselves, and so can delete backups. Otherwise they go through
+    /// a member, which only lets them add data. `host` and `site` imply direct access.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub direct: bool,
     /// Days between automatic verifications, which read all data; 0 for none. The default is 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_days: Option<u32>,
     /// The host that runs maintenance instead of the leader, if members cannot reach the location.
     pub host: Option<Name>,
-    /// The site that the repository belongs to. Only its hosts get the key, and they also run
+    /// The site that the repository belongs to. Only its hosts get keys, and they also run
     /// maintenance. Such a repository cannot be the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<Name>,
     /// The age public key (`age1...`) that encrypts control-plane backups. They need a key of their
-    /// own, because hosts know the repository's key.
+    /// own, because they hold the key of the CA.
     pub control_plane_key: Option<String>,
     /// Write-only. An update keeps the values that it omits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -102,6 +112,8 @@ impl RepositorySettings {
             default: false,
             projects: Vec::new(),
             retention: RetentionPolicy::default(),
+            min_age_hours: None,
+            direct: false,
             verify_days: None,
             host: None,
             site: None,
@@ -113,6 +125,16 @@ impl RepositorySettings {
     /// Days between automatic verifications, or `None` if they are off.
     pub fn verify_interval_days(&self) -> Option<u32> {
         Some(self.verify_days.unwrap_or(7)).filter(|days| *days > 0)
+    }
+
+    /// The time after which a backup takes part in retention.
+    pub fn min_age(&self) -> Millis {
+        Millis(u64::from(self.min_age_hours.unwrap_or(24)) * 3_600_000)
+    }
+
+    /// Whether all hosts that use the repository open its location themselves.
+    pub const fn is_direct(&self) -> bool {
+        self.direct || self.is_maintained_by_host()
     }
 
     /// Whether a host runs maintenance instead of the leader.
@@ -144,21 +166,45 @@ pub struct RepositoryAccess {
     pub id: ObjectId,
     pub name: Name,
     pub location: RepositoryLocation,
-    /// Empty until a member has decrypted `sealed`.
+    /// Empty until a member has decrypted `sealed`. A host gets no key here, and credentials only for
+    /// direct access.
     pub secrets: RepositorySecrets,
     /// The secrets as encrypted JSON. It is never sent to a host.
     pub sealed: Option<Sealed>,
     /// Whether the S3 server is in the host's site, so that the site's cap does not apply.
     pub is_in_site: bool,
+    /// Whether the host goes through a member instead of opening `location`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub via_member: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keys: HostKeys,
+    /// The scope to open.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub scope: KeyScope,
 }
 
 impl RepositoryAccess {
-    /// Adapts the data to a host in `site`.
+    /// Returns the data for opening `scope`.
     #[must_use]
-    pub fn for_site(self, site: Option<&str>) -> Self {
-        let is_in_site = matches!(&self.location,
-            RepositoryLocation::S3 { site: Some(own), .. } if Some(own.as_str()) == site);
-        Self { is_in_site, ..self }
+    pub fn in_scope(&self, scope: KeyScope) -> Self {
+        Self { scope, ..self.clone() }
+    }
+
+    /// Returns the data for writing backups of `project`. In a desired state that release 0.2.0 sent,
+    /// that is the repository's own key.
+    #[must_use]
+    pub fn for_backups_of(&self, project: &Name) -> Option<Self> {
+        let unscoped = self.secrets.key.as_ref().map(|_| KeyScope::Unscoped);
+        Some(self.in_scope(self.keys.writable.get(project).copied().or(unscoped)?))
+    }
+
+    /// Whether a host can read `scope` without the control plane.
+    pub fn is_local(&self, scope: KeyScope) -> bool {
+        let is_near =
+            self.is_in_site || matches!(self.location, RepositoryLocation::Directory { .. });
+        is_near
+            && !self.via_member
+            && (self.secrets.key.is_some() || self.keys.scopes.contains_key(&scope))
     }
 }
 

@@ -3,6 +3,8 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::keys::StoredManifest;
+use crate::encoding::tagged::is_default;
 use crate::storage::trash::derived_id;
 use crate::{HostId, Millis, Name, ObjectId, OperationId, UtcTime, VmId};
 
@@ -14,6 +16,8 @@ pub struct DesiredRestore {
     pub repository: ObjectId,
     /// Id of the backup in the repository.
     pub manifest: ObjectId,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stored: StoredManifest,
     /// The disks to restore. If empty: the firmware state and all disks that the VM still has.
     pub disks: Vec<Name>,
     /// Whether the guest may start before its data has arrived.

@@ -67,11 +67,14 @@ authority! {
         ExistingVms => Members, "Whether a VM id is in use";
         AutoConvergeAllowed | Evacuate => Members, "The migration of one of its own VMs";
         RecordBackup => Members, "Backups in the repositories of its site, except those of other hosts' VMs";
+        RepositoryObject => Members,
+            "Reads the encrypted backups whose key it has, and adds to those of its site. Deletes and replaces none";
+        RepositoryKey => Members, "The key of a backup from which one of its VMs is being restored";
         ScheduleRuns => Members, "The scheduled runs of VMs that have been on it";
         PrepareMigration | ConfirmMigration | ConsoleHistory | Nvram | SnapshotData | MigrationCache | CacheExtension
             | MemoryConsumed | MultifdConsumed | AwaitTransfer => Hosts, "The VM that it is migrating to that host";
         MigrationSocket | DeduplicatedSocket => Hosts,
-            "While it migrates a VM to that host: the VM's disks and memory, and the host's libvirtd";
+            "The disks, memory and virtual hardware of the VM that it is migrating to that host";
         Replica | ReplicaBase | ReplicaFile | CommitReplica => Hosts, "The replica that it sends to that host";
         ImageChunk => Hosts, "An image file whose digest it knows";
         BandwidthProbe => Hosts, "Nothing; the data is discarded";

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::desired::DesiredSet;
 use crate::backup::catalog::{BackupProgress, BackupReport};
 use crate::backup::files::{BackupFileRequest, FileReply};
+use crate::backup::keys::{DerivedKey, KeyScope};
 use crate::backup::maintenance::{StepRequest, StepStatus};
+use crate::backup::objects::{ObjectRequest, StoreError};
 use crate::host::HostInventory;
 use crate::identity::pki::{TrustBundle, TrustStatus};
 use crate::identity::secret::SymmetricKey;
@@ -199,6 +201,10 @@ pub enum CallRequest {
     Power { bmc: Box<BmcAccess>, action: Option<PowerAction> },
     /// Asks an agent to shut its own machine down. The response is `Done` once that has begun.
     ShutDownHost,
+    /// Asks a member to read or add an object of a repository.
+    RepositoryObject(Box<ObjectRequest>),
+    /// Asks a member for the key of a scope from which one of the caller's VMs is being restored.
+    RepositoryKey { repository: crate::ObjectId, scope: KeyScope },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -206,10 +212,7 @@ pub enum CallRequest {
 pub enum DestinationStatus {
     /// The migration destination has created the VM's disks and can receive the VM. A disk with a
     /// base image starts as an empty qcow2 overlay.
-    ///
-    /// Holds (storage location name, path on the destination) pairs, because paths may differ
-    /// between hosts. An additional pair may give the name of the destination's default network.
-    Ready(Vec<(String, String)>),
+    Ready,
     /// The destination is still preparing; the source should retry shortly.
     Preparing,
 }
@@ -292,6 +295,10 @@ pub enum CallResponse {
     CopyProgress(Option<crate::storage::copy::CopyProgress>),
     /// What the BMC reported after the action of [`CallRequest::Power`].
     Power(HostPower),
+    /// The length in bytes of the result that follows on the stream, or the store's error.
+    RepositoryObject(Result<u32, StoreError>),
+    /// The response to [`CallRequest::RepositoryKey`].
+    RepositoryKey(DerivedKey),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -7,7 +7,9 @@ mod values;
 
 use novacron_protocol::backup::catalog::BackupProgress;
 use novacron_protocol::backup::files::{BackupFileRequest, FileAction, FileQuery, FileReply};
+use novacron_protocol::backup::keys::{DerivedKey, KeyScope};
 use novacron_protocol::backup::maintenance::{StepRequest, StepStatus};
+use novacron_protocol::backup::objects::{ObjectAction, ObjectRequest};
 use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
 use novacron_protocol::federation::peer::{PeerContact, PeeringRequest};
 use novacron_protocol::federation::summary::{ClusterSummary, SummaryRequest, SummaryResponse};
@@ -576,7 +578,11 @@ samples!(request: CallRequest {
             secrets: Default::default(),
             sealed: None,
             is_in_site: false,
+            via_member: true,
+            keys: Default::default(),
+            scope: KeyScope::ControlPlane,
         },
+        digest: Some(Digest([3; 32])),
         manifest: values::backup_report().request.manifest,
         disk: "root".parse().unwrap(),
         query: FileQuery { path: "part1/etc".to_owned(), action: FileAction::List { offset: 200 } },
@@ -585,6 +591,15 @@ samples!(request: CallRequest {
         CallRequest::RecordBackup(Box::new(values::backup_report())),
     "backup-progress": CallRequest::BackupProgress { manifest: _ } =>
         CallRequest::BackupProgress { manifest: values::backup_report().request.manifest },
+    "repository-object": CallRequest::RepositoryObject(_) => CallRequest::RepositoryObject(Box::new(ObjectRequest {
+        repository: values::backup_report().request.repository,
+        scope: KeyScope::ControlPlane,
+        token: DerivedKey(Digest([4; 32])),
+        key: "backups/a".to_owned(),
+        action: ObjectAction::Delete,
+    })),
+    "repository-key": CallRequest::RepositoryKey { .. } =>
+        CallRequest::RepositoryKey { repository: values::backup_report().request.repository, scope: KeyScope::Unscoped },
     "shut-down-host": CallRequest::ShutDownHost => CallRequest::ShutDownHost,
     "power": CallRequest::Power { .. } => CallRequest::Power {
         bmc: Box::new(BmcAccess {
@@ -667,8 +682,7 @@ samples!(migration_socket: MigrationSocket {
 });
 
 samples!(destination_status: DestinationStatus {
-    "ready": DestinationStatus::Ready(_) =>
-        DestinationStatus::Ready(vec![("vm".to_owned(), "/var/lib/novacron/agent/vms/a".to_owned())]),
+    "ready": DestinationStatus::Ready => DestinationStatus::Ready,
     "preparing": DestinationStatus::Preparing => DestinationStatus::Preparing,
 });
 
@@ -691,6 +705,8 @@ samples!(response: CallResponse {
     "rejected": CallResponse::Rejected(_) =>
         CallResponse::Rejected(CallRejection::NotFound("vm".to_owned())),
     "delta-blob": CallResponse::DeltaBlob { delta_len: _ } => CallResponse::DeltaBlob { delta_len: 300 },
+    "repository-object": CallResponse::RepositoryObject(_) => CallResponse::RepositoryObject(Ok(7)),
+    "repository-key": CallResponse::RepositoryKey(_) => CallResponse::RepositoryKey(DerivedKey(Digest([4; 32]))),
     "destination-status": CallResponse::DestinationStatus(_) => CallResponse::DestinationStatus(DestinationStatus::Preparing),
     "migration": CallResponse::Migration(_) => CallResponse::Migration(Some(MigrationProgress {
         elapsed: Millis(2_000),

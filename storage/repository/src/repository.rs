@@ -3,20 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use novacron_protocol::Digest;
+use novacron_protocol::backup::keys::KeyScope;
+
 use crate::error::{RepositoryError, Result, if_found};
 use crate::format::codec::BlobDecoder;
 use crate::format::config::{CONFIG, Config};
 use crate::format::key::{Cipher, RepositoryKey, random};
 use crate::format::layout::Layout;
 use crate::format::manifest::{
-    BACKUPS, DiskIndex, Manifest, PROTECTED, SegmentIndex, backup_key, parse_segment,
+    BACKUPS, DiskIndex, Manifest, PROTECTED, SegmentIndex, SignedManifest, backup_key,
+    parse_segment,
 };
 use crate::format::pack::{
     BlobLocation, BlobRef, MARKS, Mark, PACKS, PackId, read_table, stored_blobs,
 };
-use crate::store::{ObjectStore, StoreError};
+use crate::format::signature::ManifestSigner;
+use crate::store::{ObjectStore, ScopedStore, StoreError, list_by_scope};
 
-/// An open repository. It holds no locks or caches, and is cheap to clone.
+/// One open [`KeyScope`] of a repository. It holds no locks or caches, and is cheap to clone.
 ///
 /// Every method that uses the store can also fail with [`RepositoryError::Store`].
 #[derive(Debug, Clone)]
@@ -24,6 +29,7 @@ pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
     pub(crate) cipher: Cipher,
     pub(crate) layout: Layout,
+    pub(crate) signer: Option<ManifestSigner>,
     id: u128,
 }
 
@@ -43,7 +49,7 @@ pub(crate) struct PackInfo {
 }
 
 impl Repository {
-    /// Creates a repository with the default layout.
+    /// Creates a repository with the default layout, and opens it like [`Self::open`].
     ///
     /// # Errors
     /// [`RepositoryError::AlreadyInitialized`] if the store has a repository or backups.
@@ -60,28 +66,75 @@ impl Repository {
         key: &RepositoryKey,
         layout: Layout,
     ) -> Result<Self> {
+        Self::create(&*store, &key.of_config(), layout)?;
+        Self::open(store, key)
+    }
+
+    pub(crate) fn create(
+        store: &dyn ObjectStore,
+        config_key: &RepositoryKey,
+        layout: Layout,
+    ) -> Result<()> {
         if !layout.is_valid() {
             return Err(RepositoryError::Invalid(format!("{layout:?} is out of range")));
         }
-        let id = u128::from_le_bytes(random());
-        let this = Self { store, cipher: key.cipher(), layout, id };
-        if this.exists(CONFIG)? || !this.list()?.is_empty() {
+        if store.size(CONFIG)?.is_some() || !Self::list_all(store)?.is_empty() {
             return Err(RepositoryError::AlreadyInitialized);
         }
-        this.store.put(CONFIG, &Config { id, layout }.seal(&this.cipher))?;
-        Ok(this)
+        let id = u128::from_le_bytes(random());
+        Ok(store.put(CONFIG, &Config { id, layout }.seal(config_key))?)
     }
 
-    /// Opens a repository with one read request.
+    /// Opens the backups that the repository's own `key` encrypts, with one read request.
     ///
     /// # Errors
     /// [`RepositoryError::NotInitialized`], [`RepositoryError::WrongKey`],
     /// [`RepositoryError::UnsupportedVersion`] or [`RepositoryError::Damaged`].
     pub fn open(store: Arc<dyn ObjectStore>, key: &RepositoryKey) -> Result<Self> {
+        Self::open_scope(store, key, KeyScope::Unscoped)
+    }
+
+    /// Opens `scope` with the repository's `key`. New backups are signed as a member's.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_scope(
+        store: Arc<dyn ObjectStore>,
+        key: &RepositoryKey,
+        scope: KeyScope,
+    ) -> Result<Self> {
+        let signer = ManifestSigner { signer: None, seed: key.of_signer(None), scope };
+        let store = Arc::new(ScopedStore::new(store, scope));
+        Self::open_with(store, &key.of_config(), &key.of_scope(scope), Some(signer))
+    }
+
+    /// Opens the scope that `store` shows.
+    pub(crate) fn open_with(
+        store: Arc<dyn ObjectStore>,
+        config_key: &RepositoryKey,
+        scope_key: &RepositoryKey,
+        signer: Option<ManifestSigner>,
+    ) -> Result<Self> {
+        let Config { id, layout } = Self::read_config(&*store, config_key)?;
+        // Release 0.2.0 takes a signature for damage.
+        let signer = signer.filter(|it| it.scope != KeyScope::Unscoped);
+        Ok(Self { store, cipher: scope_key.cipher(), layout, signer, id })
+    }
+
+    pub(crate) fn read_config(
+        store: &dyn ObjectStore,
+        config_key: &RepositoryKey,
+    ) -> Result<Config> {
         let bytes = if_found(store.get(CONFIG))?.ok_or(RepositoryError::NotInitialized)?;
-        let cipher = key.cipher();
-        let Config { id, layout } = Config::open(&cipher, &bytes)?;
-        Ok(Self { store, cipher, layout, id })
+        Config::open(config_key, &bytes)
+    }
+
+    /// Lists the ids of the complete backups in all scopes. Needs no key.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub fn list_all(store: &dyn ObjectStore) -> Result<BTreeMap<KeyScope, BTreeSet<String>>> {
+        Ok(list_by_scope(store, BACKUPS, |id| backup_key(BACKUPS, id).is_ok())?)
     }
 
     /// The random id that the repository got at creation, as 32 hexadecimal digits.
@@ -118,7 +171,21 @@ impl Repository {
     /// # Errors
     /// [`RepositoryError::BackupNotFound`] or [`RepositoryError::Damaged`].
     pub fn manifest(&self, id: &str) -> Result<Manifest> {
-        let manifest = self.read_manifest(&backup_key(BACKUPS, id)?)?;
+        Ok(self.signed_manifest(id)?.0)
+    }
+
+    /// Like [`Self::manifest`], but a manifest that lacks the `expected` digest counts as damaged.
+    ///
+    /// # Errors
+    /// As [`Self::manifest`].
+    pub fn pinned_manifest(&self, id: &str, expected: Option<Digest>) -> Result<Manifest> {
+        let manifest = Some(self.manifest(id)?)
+            .filter(|it| expected.is_none_or(|digest| it.digest() == digest));
+        manifest.ok_or_else(|| RepositoryError::damaged(&format!("backup {id}"), "it was replaced"))
+    }
+
+    pub(crate) fn signed_manifest(&self, id: &str) -> Result<SignedManifest> {
+        let manifest = self.read_signed(&backup_key(BACKUPS, id)?)?;
         manifest.ok_or_else(|| RepositoryError::BackupNotFound(id.to_owned()))
     }
 
@@ -178,6 +245,10 @@ impl Repository {
     }
 
     pub(crate) fn read_manifest(&self, key: &str) -> Result<Option<Manifest>> {
+        Ok(self.read_signed(key)?.map(|(manifest, _)| manifest))
+    }
+
+    fn read_signed(&self, key: &str) -> Result<Option<SignedManifest>> {
         let Some(mut sealed) = if_found(self.store.get(key))? else { return Ok(None) };
         let plain = self.cipher.open(key.as_bytes(), &mut sealed);
         let plain =

@@ -2,12 +2,17 @@
 
 mod directory;
 mod s3;
+mod scoped;
 mod throttle;
 
 use std::fmt;
 
+pub use novacron_protocol::backup::objects::StoreError;
+
 pub use self::directory::DirectoryStore;
 pub use self::s3::{S3Config, S3Store};
+pub use self::scoped::ScopedStore;
+pub(crate) use self::scoped::list_by_scope;
 pub use self::throttle::{Direction, Throttle};
 
 /// The largest object or range that a store reads into memory.
@@ -52,7 +57,7 @@ pub trait ObjectStore: fmt::Debug + Send + Sync {
 }
 
 /// An entry of a listing.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct ObjectInfo {
     /// The whole key, including the listed folder.
     pub key: String,
@@ -60,27 +65,6 @@ pub struct ObjectInfo {
     pub size: u64,
     /// Time of the last write by the store's clock, in milliseconds since the Unix epoch.
     pub modified_ms: u64,
-}
-
-/// Failure of a request to a store.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StoreError {
-    #[error("object {0} is missing")]
-    NotFound(String),
-    #[error("object {0} is truncated")]
-    Truncated(String),
-    #[error("object {0} is protected by Object Lock")]
-    Locked(String),
-    #[error("the repository is full: {0}")]
-    Full(String),
-    /// An outage. The request may succeed later.
-    #[error("the repository is unreachable: {0}")]
-    Unavailable(String),
-    #[error("access to the repository is denied: {0}")]
-    Denied(String),
-    /// An invalid setting or key, or an unexpected response.
-    #[error("{0}")]
-    Other(String),
 }
 
 /// Rejects keys that could name something outside the store.

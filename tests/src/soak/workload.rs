@@ -119,7 +119,7 @@ pub(super) fn set_up(lab: &mut Lab) -> Result<()> {
     for line in [
         format!("secret create counter --file {}", counter.display()),
         format!("apply -f {}", rule.display()),
-        format!("repository edit default --keep-last {BACKUPS_KEPT}"),
+        format!("repository edit default --min-age-hours 0 --keep-last {BACKUPS_KEPT}"),
         "network create apps --vxlan --nat --subnet 10.2.0.0/24".to_owned(),
         "security-group create db --selector role=db --ingress tcp:7@role=web".to_owned(),
         format!("group create farm --size 0 --delete-disks --file {}", template.display()),

@@ -11,4 +11,5 @@ mod releases;
 mod repository;
 mod restore;
 mod schedules;
+mod stolen_host;
 pub(crate) mod support;

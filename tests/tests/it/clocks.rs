@@ -57,7 +57,7 @@ fn single_member_that_was_ahead_leaves_no_lasting_effect() -> Result<()> {
             wait_for_day(lab, days)?;
         }
         let (cli, latest) = (lab.cli(), back_up(lab, "db")?);
-        cli.run_line("repository edit default --keep-last 1")?;
+        cli.run_line("repository edit default --min-age-hours 0 --keep-last 1")?;
         cli.run_line("repository prune default")?;
         let coverage = cli.run_line("backup coverage -o json")?;
         ensure!(coverage.contains(&latest.taken_at.to_string()), "{coverage}");

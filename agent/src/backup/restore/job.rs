@@ -2,14 +2,13 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use novacron_protocol::backup::catalog::{BackupMetadata, NVRAM_ATTACHMENT, TPM_ATTACHMENT};
 use novacron_protocol::backup::restore::RestorePurpose;
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_repository::store::Throttle;
+use novacron_repository::access::StoreClient;
 use novacron_repository::{Manifest, Progress, Repository};
 
 use super::context::{JobContext, RestoreError, RestoreResult};
@@ -30,12 +29,12 @@ const FAILURE_DELAY: Duration = Duration::from_secs(120);
 type WriteAt<'a> = dyn Fn(u64, &[u8]) -> io::Result<()> + Sync + 'a;
 
 /// Runs the restore until it has ended or left the desired state.
-pub(super) fn run(job: &JobContext, throttle: &Throttle) {
+pub(super) fn run(job: &JobContext, client: &StoreClient) {
     let (vm, files) = (job.vm, &job.copier.vms);
     let _hold = job.copier.hold(vm);
     let (mut live, mut delay) = (LiveRestore::new(job), Duration::ZERO);
     while job.sleep(delay).is_ok() {
-        let Err(error) = attempt(job, throttle, &mut live) else {
+        let Err(error) = attempt(job, client, &mut live) else {
             job.is_usable.send_replace(true);
             return job.report(true, None);
         };
@@ -68,7 +67,7 @@ pub(super) fn run(job: &JobContext, throttle: &Throttle) {
 
 pub(super) fn attempt(
     job: &JobContext,
-    throttle: &Throttle,
+    client: &StoreClient,
     live: &mut LiveRestore<'_>,
 ) -> RestoreResult<()> {
     let (files, restore) = (&job.copier.vms, &job.restore);
@@ -76,7 +75,7 @@ pub(super) fn attempt(
     let mut installed = files.install_restore(vm.id)?;
     if files.committed_restore(vm.id)? != Some(restore.id) {
         check_not_cancelled(job)?;
-        let (repository, manifest) = open_backup(job, throttle)?;
+        let (repository, manifest) = open_backup(job, client)?;
         let mut disks = files.restorable_disks(&vm)?;
         disks.retain(|disk| match restore.disks.as_slice() {
             [] => manifest.disks.iter().any(|saved| saved.name == disk.name),
@@ -110,7 +109,7 @@ pub(super) fn attempt(
             if let Some(path) = location.file().filter(|_| installed.contains(&location))
                 && !image::is_complete(path)?
             {
-                let opened = backup.take().map_or_else(|| open_backup(job, throttle), Ok)?;
+                let opened = backup.take().map_or_else(|| open_backup(job, client), Ok)?;
                 let (repository, manifest) = &*backup.insert(opened);
                 live.serve(repository.disk_reader(manifest, &disk.name)?, disk.name, path)?;
             }
@@ -125,12 +124,14 @@ pub(super) fn attempt(
     Ok(files.trash_replaced(&vm, restore.purpose != RestorePurpose::InPlace)?)
 }
 
-fn open_backup(job: &JobContext, throttle: &Throttle) -> RestoreResult<(Repository, Manifest)> {
-    let planned = job.input.lock().access.clone().map(|access| (access, job.restore.manifest));
-    let later = job.choose_later().map(|backup| (backup.access, backup.id));
-    let (access, id) = later.or(planned).ok_or(RestoreError::NoAccess)?;
-    let repository = novacron_repository::access::open(&access, Some(Arc::clone(throttle)))?;
-    let manifest = repository.manifest(&id.to_string())?;
+fn open_backup(job: &JobContext, client: &StoreClient) -> RestoreResult<(Repository, Manifest)> {
+    let (planned, restore) = (job.input.lock().access.clone(), &job.restore);
+    let planned = planned
+        .map(|it| (it.in_scope(restore.stored.scope), restore.manifest, restore.stored.digest));
+    let later = job.choose_later(client).map(|it| (it.access, it.id, Some(it.digest)));
+    let (access, id, digest) = later.or(planned).ok_or(RestoreError::NoAccess)?;
+    let repository = novacron_repository::access::open(&access, client)?;
+    let manifest = repository.pinned_manifest(&id.to_string(), digest)?;
     Ok((repository, manifest))
 }
 

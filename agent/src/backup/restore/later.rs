@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use novacron_protocol::UtcTime;
-use novacron_repository::access::OpenError;
+use novacron_repository::access::{OpenError, StoreClient};
 
 use super::context::{JobContext, RestoreError};
 use crate::backup::search::{self, FoundBackup, SearchScope};
@@ -13,12 +13,12 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl JobContext {
     /// Chooses the newest backup in the site that the control plane did not know. Blocks.
-    pub(super) fn choose_later(&self) -> Option<FoundBackup> {
+    pub(super) fn choose_later(&self, client: &StoreClient) -> Option<FoundBackup> {
         let known = self.restore.known_sequence?;
         let mut sources = self.input.lock().sources.clone();
-        sources.retain(|source| search::is_local(&source.access));
+        sources.retain(|source| source.is_current() && source.access.is_local(source.access.scope));
         let scope = SearchScope::After(Some(self.restore.manifest));
-        let found = search::search(sources, scope, SEARCH_TIME_MAX);
+        let found = search::search(sources, scope, client, SEARCH_TIME_MAX);
         for problem in &found.problems {
             tracing::warn!(vm = %self.vm, %problem, "a newer backup may be missed");
         }

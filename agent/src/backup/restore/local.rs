@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use novacron_protocol::backup::catalog::ROOT_DISK;
+use novacron_protocol::backup::keys::StoredManifest;
 use novacron_protocol::backup::restore::{DesiredRestore, RestorePurpose};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, ObjectId, OperationId};
-use novacron_repository::store::Throttle;
+use novacron_repository::access::StoreClient;
 
 use super::context::{JobContext, JobInput, RestoreError};
 use super::job;
@@ -69,6 +70,7 @@ impl LocalRestore {
             id,
             repository: backup.access.id,
             manifest: backup.id,
+            stored: StoredManifest { scope: backup.access.scope, digest: Some(backup.digest) },
             disks: Vec::new(),
             live: false,
             // With this purpose, the replaced disks do not expire from the trash.
@@ -88,14 +90,14 @@ impl LocalRestore {
     }
 
     /// Replaces the disks. Blocks.
-    pub(crate) fn run(&self, throttle: &Throttle) -> Result<(), LocalRestoreError> {
+    pub(crate) fn run(&self, client: &StoreClient) -> Result<(), LocalRestoreError> {
         let context: &JobContext = &self.0;
         let (files, vm) = (&context.copier.vms, context.input.lock().vm.clone());
         let _claim = context.copier.exclude_clones(vm.id).ok_or(LocalRestoreError::Cloned)?;
         let _hold = context.copier.hold(vm.id);
         let attempted =
             (files.begin_local_restore(vm.id, context.restore.id).map_err(RestoreError::from))
-                .and_then(|()| job::attempt(context, throttle, &mut LiveRestore::new(context)));
+                .and_then(|()| job::attempt(context, client, &mut LiveRestore::new(context)));
         let Err(error) = attempted else {
             // The disks are in place, and the next start repeats this step if it fails.
             let _ = files.finish_local_restore(&vm);

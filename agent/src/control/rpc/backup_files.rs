@@ -42,7 +42,7 @@ impl RpcHandler {
         let Some(slot) = blocking::run(move || disks.slot(&wanted)).await else {
             return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
         };
-        let throttle = self.maintenance.throttle();
+        let client = self.maintenance.client().clone();
         let (parts_tx, mut parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
         let runtime = Handle::current();
         let hypervisor = Arc::clone(self.workers.hypervisor());
@@ -51,7 +51,7 @@ impl RpcHandler {
                 || hypervisor.host_info().is_ok_and(|it| it.platform.is_some_and(|it| it.kvm));
             let send = |part| runtime.block_on(parts_tx.send_timeout(part, STALL_TIMEOUT)).is_ok();
             let mut is_whole = true;
-            let result = slot.query(&request, throttle, uses_kvm, |part| {
+            let result = slot.query(&request, &client, uses_kvm, |part| {
                 is_whole = is_whole && send(Ok(Some(part)));
                 is_whole
             });

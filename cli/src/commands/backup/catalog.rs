@@ -185,7 +185,10 @@ fn state(backup: &BackupView) -> Cell {
         BackupState::Failed | BackupState::Damaged => Tone::Bad,
     };
     let suffix = if backup.protected { ", protected" } else { "" };
-    Cell::toned(format!("{}{suffix}", backup.state), tone)
+    match backup.distrust {
+        Some(_) => Cell::toned(format!("{}{suffix}, untrusted", backup.state), Tone::Bad),
+        None => Cell::toned(format!("{}{suffix}", backup.state), tone),
+    }
 }
 
 fn age_of(at: UtcTime) -> String {
@@ -227,6 +230,9 @@ fn fields(backup: &BackupView) -> Fields {
         .push("consistency", Cell::or_dash(backup.consistency))
         .push("disks", Cell::or_dash(Some(disks.join(", "))))
         .push("verified", Cell::or_dash(backup.verified_at));
+    if let Some(why) = &backup.distrust {
+        fields.push("untrusted", Cell::new(why));
+    }
     if let Some(test) = &backup.boot_test {
         let result =
             test.error.as_ref().map_or("passed".to_owned(), |why| format!("failed: {why}"));

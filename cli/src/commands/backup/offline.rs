@@ -1,9 +1,11 @@
 //! `novacron backup offline`: reads a repository with only its key, without a cluster.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use std::time::Duration;
 use novacron_atomic_file::{Fsync, rename_durably, replace};
 use novacron_protocol::backup::catalog::BackupMetadata;
 use novacron_protocol::{ByteCount, Name, Timestamp, UtcTime};
-use novacron_repository::{Manifest, Repository};
+use novacron_repository::{Manifest, Repository, RepositoryError, VerifyReport};
 use serde_json::json;
 
 use super::files::require_new;
@@ -60,11 +62,24 @@ pub(crate) struct RepositoryArgs {
 }
 
 impl RepositoryArgs {
-    fn open(&self) -> CliResult<Repository> {
-        let key = self.location.key(&self.key_file)?;
-        Repository::open(self.location.store()?, &key)
-            .map_err(|error| failure(error).context("cannot open the repository"))
+    /// Opens each scope that has backups, and lists their ids.
+    fn open(&self) -> CliResult<Vec<OpenScope>> {
+        let (key, store) = (self.location.key(&self.key_file)?, self.location.store()?);
+        let open =
+            |(scope, ids)| Ok((Repository::open_scope(Arc::clone(&store), &key, scope)?, ids));
+        let listed =
+            Repository::open(Arc::clone(&store), &key).and_then(|_| Repository::list_all(&*store));
+        let opened = listed.and_then(|all| all.into_iter().map(open).collect());
+        opened.map_err(|error| failure(error).context("cannot open the repository"))
     }
+}
+
+/// A scope of a repository, and the ids of its backups.
+type OpenScope = (Repository, BTreeSet<String>);
+
+fn find<'a>(scopes: &'a [OpenScope], id: &str) -> CliResult<&'a Repository> {
+    let found = scopes.iter().find(|(_, ids)| ids.contains(id));
+    found.map(|it| &it.0).ok_or_else(|| failure(RepositoryError::BackupNotFound(id.to_owned())))
 }
 
 pub(super) fn run(invocation: &Invocation, command: OfflineCommand) -> CliResult {
@@ -74,7 +89,8 @@ pub(super) fn run(invocation: &Invocation, command: OfflineCommand) -> CliResult
             verify(invocation, &repository.open()?, backups)
         }
         OfflineCommand::Export { repository, backup, target, disk } => {
-            export(&repository.open()?, &backup, disk.as_deref(), &target)
+            find(&repository.open()?, &backup)
+                .and_then(|it| export(it, &backup, disk.as_deref(), &target))
                 .map_err(|error| error.context("cannot export"))?;
             let target = target.display().to_string();
             let text = format!("exported {backup} to {target} ({})\n", invocation.took());
@@ -83,9 +99,11 @@ pub(super) fn run(invocation: &Invocation, command: OfflineCommand) -> CliResult
     }
 }
 
-fn list(invocation: &Invocation, repository: &Repository) -> CliResult {
+fn list(invocation: &Invocation, scopes: &[OpenScope]) -> CliResult {
     let mut backups = Vec::new();
-    for id in repository.list().map_err(failure)? {
+    for (repository, id) in
+        scopes.iter().flat_map(|(it, ids)| ids.iter().map(move |id| (it, id.clone())))
+    {
         match repository.manifest(&id) {
             Ok(manifest) => {
                 let origin =
@@ -121,10 +139,23 @@ fn list(invocation: &Invocation, repository: &Repository) -> CliResult {
     output.print(&json!(values), output.table_or(&table, "the repository has no backups"))
 }
 
-fn verify(invocation: &Invocation, repository: &Repository, ids: Vec<String>) -> CliResult {
-    let ids = if ids.is_empty() { repository.list().map_err(failure)? } else { ids };
-    let report = with_progress("verifying", |it| repository.verify(&ids, it)).map_err(failure)?;
-    let mut text = format!("{} of {} backups are intact\n", report.intact.len(), ids.len());
+fn verify(invocation: &Invocation, scopes: &[OpenScope], chosen: Vec<String>) -> CliResult {
+    let mut report = VerifyReport::default();
+    for id in chosen.iter().filter(|id| find(scopes, id).is_err()) {
+        report.damaged.push((id.clone(), RepositoryError::BackupNotFound(id.clone())));
+    }
+    with_progress("verifying", |progress| {
+        for (repository, ids) in scopes {
+            let ids = ids.iter().filter(|id| chosen.is_empty() || chosen.contains(id));
+            let VerifyReport { intact, damaged, .. } =
+                repository.verify(&Vec::from_iter(ids.cloned()), progress).map_err(failure)?;
+            report.intact.extend(intact);
+            report.damaged.extend(damaged);
+        }
+        CliResult::Ok(())
+    })?;
+    let (intact, all) = (report.intact.len(), report.intact.len() + report.damaged.len());
+    let mut text = format!("{intact} of {all} backups are intact\n");
     let mut damaged = Vec::new();
     for (id, error) in &report.damaged {
         text += &format!("{id}: {error}\n");

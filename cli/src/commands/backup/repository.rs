@@ -5,7 +5,7 @@ mod settings;
 mod view;
 
 use novacron_api::repository::{
-    MaintenanceAccepted, PrunePreview, RepositoryKeyView, RepositoryView,
+    MaintenanceAccepted, PrunePreview, RepositoryKeyView, RepositoryView, RotateBackupKeys,
 };
 use novacron_client::ApiRequest;
 use novacron_protocol::Name;
@@ -33,6 +33,12 @@ pub(crate) enum RepositoryCommand {
     Show(RepositoryArg),
     /// Print a repository's encryption key, which restores need if the cluster is lost
     Key(RepositoryArg),
+    /// Give hosts new keys for their next backups, which then send all data again
+    RotateKeys {
+        /// Rotate only the keys of this site
+        #[arg(long)]
+        site: Option<Name>,
+    },
     /// Remove a repository and its backups from the cluster, without deleting any data
     Delete(RepositoryArg),
     /// Test that a repository is writable, and that all machines see the same directory
@@ -107,6 +113,18 @@ pub(crate) fn run(invocation: &Invocation, command: RepositoryCommand) -> CliRes
             let response = invocation.client()?.execute(&ApiRequest::post_empty(&path))?;
             let exported = response.json::<RepositoryKeyView>()?;
             invocation.output.print(&exported.value, exported.view.key + "\n")
+        }
+        C::RotateKeys { site } => {
+            let subject =
+                site.as_ref().map_or("all sites".to_owned(), |site| format!("site {site}"));
+            let request = RotateBackupKeys { site };
+            invocation
+                .client()?
+                .execute(&ApiRequest::post_json("/backup-keys/rotate", &request))?;
+            invocation.output.print(
+                &serde_json::json!(request),
+                format!("the backup keys of {subject} are rotated\n"),
+            )
         }
         C::Delete(it) => resource::delete::<RepositoryView>(invocation, &it.repository),
         C::Check(args) => maintain(invocation, &args, &Task::Check),

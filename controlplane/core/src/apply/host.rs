@@ -192,6 +192,7 @@ impl Transaction<'_> {
         let has_inventory = host.status.inventory.is_some();
         self.put(host);
         self.report_deferred_move(&before);
+        self.record_former_site(&before);
         if has_inventory {
             self.observe_networks(&before);
             self.refresh_host_pools(id);
@@ -218,6 +219,7 @@ impl Transaction<'_> {
             if inventory.cloud.is_none() && before.spec.credentials.is_some() {
                 self.set_credentials(id, None)?;
             }
+            self.record_former_site(&before);
             self.report_lost_volumes(&before, inventory);
             self.observe_networks(&before);
             self.observe_pools(id, inventory, &previous.map(|it| it.volumes).unwrap_or_default());
@@ -231,7 +233,7 @@ impl Transaction<'_> {
                 let vms = Vec::from_iter(self.vms_on(id).map(|vm| ResourceId::Vm(vm.meta.id)));
                 self.changed.extend(vms);
             }
-            if has_moved || (is_relabelled && self.repositories_on(id).next().is_some()) {
+            if has_moved || (is_relabelled && !self.repositories_on(id).is_empty()) {
                 self.touch_host(id);
             }
         }

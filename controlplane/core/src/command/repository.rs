@@ -1,7 +1,9 @@
 //! Commands for the maintenance of backup repositories.
 
 use novacron_protocol::backup::catalog::BackupMetadata;
+use novacron_protocol::backup::keys::{ManifestAuthor, SiteTag, StoredManifest};
 use novacron_protocol::backup::repository::MaintenanceTask;
+use novacron_protocol::encoding::tagged::is_default;
 use novacron_protocol::{ByteCount, ObjectId, OperationId};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +18,10 @@ pub enum RepositoryCommand {
     Finish { repository: ObjectId, operation: OperationId, result: Result<TaskSummary, String> },
     /// Records that a user is about to receive the key.
     ExportKey { repository: ObjectId },
+    /// Gives one site, or all, new keys for their next backups.
+    RotateKeys { site: Option<novacron_protocol::Name> },
+    /// Records that a host is about to receive a key of another site.
+    LendKeys { host: novacron_protocol::HostId, site: SiteTag },
 }
 
 /// A change that maintenance makes to the catalog. `backup` is an id in the catalog.
@@ -26,6 +32,10 @@ pub enum CatalogChange {
         manifest: ObjectId,
         metadata: Box<BackupMetadata>,
         protected: bool,
+        #[serde(default, skip_serializing_if = "is_default")]
+        stored: StoredManifest,
+        #[serde(default, skip_serializing_if = "is_default")]
+        author: ManifestAuthor,
     },
     /// The repository no longer has the backup.
     Removed {

@@ -48,7 +48,8 @@ impl LockedKeys {
                 || state.credentials_of(host).is_some_and(|it| self.0.contains(&it.spec.value.key))
                 || state
                     .repositories_on(host.meta.id)
-                    .any(|it| self.0.contains(&it.spec.secrets.key))
+                    .iter()
+                    .any(|(it, _)| self.0.contains(&it.spec.secrets.key))
         };
         state.hosts().filter(is_withheld).map(|host| host.meta.id).collect()
     }

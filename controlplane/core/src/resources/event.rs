@@ -258,6 +258,9 @@ pub enum EventKind {
     /// A user received the key of a backup repository.
     #[strum(to_string = "repository.key-exported")]
     RepositoryKeyExported,
+    /// A user gave sites new keys for their backups.
+    #[strum(to_string = "repository.keys-rotated")]
+    BackupKeysRotated,
     /// A maintenance task, such as a prune, was queued.
     #[strum(to_string = "repository.maintenance-requested")]
     MaintenanceRequested,

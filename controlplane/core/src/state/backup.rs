@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use novacron_protocol::backup::catalog::{BackupState, CoverageStatus, DesiredBackup};
+use novacron_protocol::backup::catalog::{CoverageStatus, DesiredBackup};
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::{HostId, ImageId, Millis, ObjectId, Timestamp, VmId, VolumeId};
 use uuid::Uuid;
@@ -34,9 +34,9 @@ impl State {
         self.resources.backups.with_key(&BackupKey::Repository(repository, manifest)).next()
     }
 
-    /// Returns the newest complete backup of a VM. The original is preferred to its copies.
+    /// Returns the newest dependable backup of a VM. The original is preferred to its copies.
     pub fn latest_backup(&self, vm: VmId) -> Option<&Backup> {
-        let is_complete = |backup: &&Backup| backup.state() == BackupState::Complete;
+        let is_complete = |backup: &&Backup| backup.is_dependable();
         let newest = last_by_repository(self.backups_of(vm).filter(is_complete));
         // Sequence numbers compare only within a repository. A copy shares its original's number.
         let is_superseded = |backup: &Backup| {
@@ -92,6 +92,7 @@ impl State {
                 repository: spec.repository,
                 origin: spec.origin.clone(),
                 parent: job.parent,
+                parent_sequence: job.parent_sequence,
                 full: job.full,
             })
         };

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use novacron_protocol::backup::catalog::BackupOutcome;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::agent::FromAgent;
@@ -52,7 +53,38 @@ impl State {
                         backup.repository
                     ));
                 }
+                if let BackupOutcome::Complete { stored, .. } = &report.outcome
+                    && !self.has_had_keys(host, stored.scope)
+                {
+                    return Err(conflict!("scope {} belongs to another site", stored.scope));
+                }
                 self.check_vms(host, [backup.origin.vm])
+            }
+            CallRequest::RepositoryObject(request) => {
+                let repository = self.repository(request.repository).filter(|it| it.serves(host));
+                let is_site_scope =
+                    request.scope.site().is_some() && self.has_had_keys(host, request.scope);
+                match repository {
+                    None => {
+                        Err(conflict!("the host may not use repository {}", request.repository))
+                    }
+                    Some(_) if request.is_write() && !is_site_scope => {
+                        Err(conflict!("the host may not write to scope {}", request.scope))
+                    }
+                    Some(_) => Ok(()),
+                }
+            }
+            CallRequest::RepositoryKey { repository, scope } => {
+                let mut restores =
+                    self.vms_on(host.meta.id).filter_map(|vm| vm.status.restore.as_ref());
+                let is_needed =
+                    restores.any(|it| (it.repository, it.stored.scope) == (*repository, *scope));
+                match is_needed && !self.is_withheld_from(*repository, host.meta.id) {
+                    true => Ok(()),
+                    false => {
+                        Err(conflict!("no VM of the host is being restored from scope {scope}"))
+                    }
+                }
             }
             CallRequest::ScheduleRuns(reports) => {
                 self.check_vms(host, reports.iter().filter_map(|it| it.run.key.vm))

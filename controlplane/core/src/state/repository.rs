@@ -1,6 +1,6 @@
 //! Queries about backup repositories.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::backup::catalog::BackupState;
 use novacron_protocol::backup::repository::{MaintenanceTask, RepositoryLocation};
@@ -13,6 +13,7 @@ use crate::rejection::Rejection;
 use crate::resources::backup::repository::{QueuedTask, Repository};
 use crate::resources::host::Host;
 use crate::resources::operation::Operation;
+use crate::resources::vm::Vm;
 use crate::store::DEFAULT_PROJECT;
 
 const DAY: Millis = Millis(86_400_000);
@@ -58,24 +59,37 @@ impl State {
         allowed().find(|it| it.meta.name == *name).ok_or_else(missing)
     }
 
-    /// Returns the repositories that a host needs for its backups, restores and schedules.
-    pub fn repositories_on(&self, host: HostId) -> impl Iterator<Item = &Repository> {
-        let mut ids = BTreeSet::new();
+    /// Returns the repositories that a host needs for its backups, restores and schedules, each with the
+    /// projects that they concern.
+    pub fn repositories_on(&self, host: HostId) -> Vec<(&Repository, BTreeSet<&Name>)> {
+        let mut uses = Vec::new();
         if !self.resources.repositories.is_empty() {
-            ids.extend(self.backup_jobs_on(host).map(|backup| backup.spec.repository));
-            let restores = self.vms_on(host).filter_map(|vm| vm.status.restore.as_ref());
-            ids.extend(restores.map(|restore| restore.repository));
+            uses.extend(self.backup_jobs_on(host).map(|it| (it.spec.repository, &it.meta.project)));
+            let restore = |vm: &'_ Vm| Some(vm.status.restore.as_ref()?.repository);
+            uses.extend(self.vms_on(host).filter_map(|vm| Some((restore(vm)?, &vm.meta.project))));
             let own = self.vms_on(host).filter(|vm| vm.status.host == Some(host));
-            let plans =
-                own.chain(self.sent_standby_vms(host)).filter_map(|vm| vm.status.standby.as_ref());
-            ids.extend(plans.filter_map(|standby| match &standby.plan.disks {
-                FailoverDisks::Backup(restore) => Some(restore.repository),
-                _ => None,
+            for vm in own.chain(self.sent_standby_vms(host)) {
+                if let Some(FailoverDisks::Backup(it)) =
+                    vm.status.standby.as_ref().map(|it| &it.plan.disks)
+                {
+                    uses.push((it.repository, &vm.meta.project));
+                }
+            }
+            uses.extend(self.desired_schedules(host).into_iter().filter_map(|schedule| {
+                Some((
+                    schedule.repository?,
+                    &self.resources.schedules.get(schedule.id)?.meta.project,
+                ))
             }));
-            ids.extend(self.scheduled_repositories(host));
         }
-        ids.retain(|id| !self.is_withheld_from(*id, host));
-        ids.into_iter().filter_map(|id| self.repository(id))
+        let mut projects = BTreeMap::<_, BTreeSet<_>>::new();
+        for (id, project) in uses.into_iter().filter(|(id, _)| !self.is_withheld_from(*id, host)) {
+            projects.entry(id).or_default().insert(project);
+        }
+        projects
+            .into_iter()
+            .filter_map(|(id, projects)| Some((self.repository(id)?, projects)))
+            .collect()
     }
 
     /// Whether `repository` belongs to a site that `host` is not in.

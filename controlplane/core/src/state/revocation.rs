@@ -64,8 +64,10 @@ impl State {
     /// Lists the resources whose data or credentials `host` may hold at `now`. Scans all VMs.
     pub(crate) fn exposed_to(&self, host: &Host, now: Timestamp) -> Vec<ResourceId> {
         let id = host.meta.id;
-        // Maintenance hands the key to any host that a repository serves.
-        let repositories = self.repositories().filter(|it| it.serves(host));
+        // Its keys are rotated, but not the credentials of a store, or the key of release 0.2.0.
+        let repositories = self.repositories().filter(|it| {
+            it.serves(host) && !(it.spec.is_scoped && self.host_access(it, host).via_member)
+        });
         let pools = host.status.pools.keys().filter_map(|name| self.pool(name));
         let peers = host.status.site.iter().flat_map(|site| &site.peers);
         let site = host.site_name().to_owned();

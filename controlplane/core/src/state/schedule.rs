@@ -88,11 +88,6 @@ impl State {
         active.filter_map(|it| self.schedule_activity(it.meta.id)?.targets.get(&vm.meta.id))
     }
 
-    /// The repositories to which `host` makes scheduled backups. May contain duplicates.
-    pub fn scheduled_repositories(&self, host: HostId) -> impl Iterator<Item = ObjectId> + use<> {
-        self.desired_schedules(host).into_iter().filter_map(|schedule| schedule.repository)
-    }
-
     /// Lists the schedules that `host` runs. They get the part of the message that the VMs leave
     /// free, so that no project can make the host's desired state too large to send.
     pub(crate) fn desired_schedules(&self, host: HostId) -> Vec<DesiredSchedule> {

@@ -1,8 +1,8 @@
 //! Writes control-plane backups to a repository.
 //!
 //! The backup file is stored as the only disk of a backup, so it is verified, synced, locked and
-//! pruned like a VM's. It is first encrypted with age, because hosts know the repository's key and
-//! must not learn the CA's.
+//! pruned like a VM's. It is first encrypted with age, because a host that maintains the repository must
+//! not learn the CA's key.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -12,9 +12,10 @@ use bytes::Bytes;
 use novacron_archive::{BackupKey, BackupWriter, ImageInclusion};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::{ClusterCommand, TaskSummary};
+use novacron_protocol::backup::keys::{KeyScope, SiteScope};
 use novacron_protocol::backup::maintenance::{CONTROL_PLANE, MaintenanceStep};
 use novacron_protocol::{ByteCount, Digest};
-use novacron_repository::access::{OpenError, open};
+use novacron_repository::access::{OpenError, StoreClient, open};
 use novacron_repository::{BackupRequest, FileSource, Progress};
 use tokio::sync::mpsc;
 
@@ -37,17 +38,17 @@ impl RepositoryWorker<'_> {
     }
 
     pub(super) async fn back_up_control_plane(&self, images: bool) -> Result<TaskSummary> {
-        let (context, access) = (self.context, self.access.clone());
+        let (context, access) = (self.context, self.access.in_scope(KeyScope::ControlPlane));
         let key = context.state().control_plane_keys(&self.repository).join("\n");
         if key.is_empty() {
             return Err(MaintenanceError::Missing("the control-plane key".into()));
         }
         // Writing the key again renews its Object Lock.
         self.save_key().await?;
-        let repository = run_blocking(move || open(&access, None)).await?;
+        let repository = run_blocking(move || open(&access, &StoreClient::default())).await?;
         // The event comes first, so that the backup contains it.
         context.propose(ClusterCommand::RecordBackup).await?;
-        let cluster = context.state().cluster().map_or(0, |it| it.id.as_uuid().as_u128() as u32);
+        let cluster = context.state().cluster().map_or(0, |it| SiteScope::cluster_tag(it.id));
         let created_ms = context.source.clock.timestamp().0;
         let id = format!("{CONTROL_PLANE}-{cluster:08x}-{created_ms}");
         let images = if images { ImageInclusion::Included } else { ImageInclusion::LeftOut };

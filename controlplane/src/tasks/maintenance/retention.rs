@@ -21,7 +21,8 @@ pub(super) fn protected_manifests(state: &State) -> BTreeSet<ObjectId> {
 
 /// Returns the backups among `listed`, the ids in `repository`, that `settings` does not keep.
 ///
-/// Damaged backups and those outside the catalog neither expire nor displace a usable backup.
+/// Young and damaged backups, and those outside the catalog, neither expire nor displace another. One
+/// that may be forged displaces only others of that kind.
 pub fn expired(
     state: &State,
     repository: ObjectId,
@@ -34,7 +35,8 @@ pub fn expired(
         if let Some((cluster, at)) = parse_control_plane_id(id) {
             let candidate =
                 RetentionCandidate { sequence: at.0, created_ms: at.0, protected: false };
-            return Some((cluster.to_owned(), candidate, None));
+            let is_old = settings.min_age().0 == 0 || at + settings.min_age() <= now;
+            return is_old.then(|| ((cluster.to_owned(), true), candidate, None));
         }
         let backup = state.backup_at(repository, id.parse().ok()?)?;
         let candidate = RetentionCandidate {
@@ -42,10 +44,11 @@ pub fn expired(
             created_ms: backup.time().0,
             protected: all_protected.contains(&backup.spec.manifest),
         };
-        (backup.state() == BackupState::Complete)
-            .then(|| (backup.spec.origin.vm.to_string(), candidate, backup.status.reported_in))
+        let group = (backup.spec.origin.vm.to_string(), backup.is_dependable());
+        (backup.state() == BackupState::Complete && !backup.is_younger(settings.min_age(), now))
+            .then_some((group, candidate, backup.status.reported_in))
     };
-    let mut groups = BTreeMap::<String, (Vec<_>, Vec<RetentionCandidate>)>::new();
+    let mut groups = BTreeMap::<_, (Vec<_>, Vec<RetentionCandidate>)>::new();
     for id in listed {
         // A backup from a host with a wrong clock must not take up a day, month or year.
         let described = describe(id).filter(|(_, it, _)| it.created_ms < now.0 + DAY_MS);
@@ -92,14 +95,15 @@ mod tests {
         let listed =
             [id("a", 1), id("a", 8), id("a", 9), id("a", 99), id("b", 1), repository.to_string()];
         let (listed, now) = (BTreeSet::from(listed), Timestamp(10 * DAY_MS));
-        let run = |lock_days| {
+        let run = |lock_days, min_age_hours| {
             let (url, region, ca, site) = (String::new(), None, None, None);
             let location = RepositoryLocation::S3 { url, region, ca, lock_days, site };
             let mut settings = RepositorySettings::new(location);
-            settings.retention.last = 1;
+            (settings.retention.last, settings.min_age_hours) = (1, min_age_hours);
             Vec::from_iter(expired(&State::default(), repository, &listed, &settings, now))
         };
-        assert_eq!(run(0), [id("a", 8), id("a", 1)]);
-        assert_eq!(run(3), [id("a", 1)]);
+        assert_eq!(run(0, None), [id("a", 8), id("a", 1)]);
+        assert_eq!(run(3, None), [id("a", 1)]);
+        assert_eq!(run(0, Some(25)), [id("a", 1)], "a young backup displaces none");
     }
 }

@@ -1,5 +1,6 @@
 //! Runs maintenance steps where a repository is reachable, and records their results.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use novacron_archive::key::KeyError;
 use novacron_controlplane_core::command::{CatalogChange, RepositoryCommand};
 use novacron_controlplane_core::resources::backup::repository::Repository;
 use novacron_controlplane_core::{Command, Envelope, Rejection, State};
+use novacron_protocol::backup::keys::KeyScope;
 use novacron_protocol::backup::maintenance::{
     MaintenanceStep, StepOutput, StepRequest, StepStatus,
 };
@@ -18,8 +20,8 @@ use novacron_protocol::limits::{COMMAND_BYTES_MAX, TEXT_LEN_MAX};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Name, ObjectId};
-use novacron_repository::access::{OpenError, run_step};
+use novacron_protocol::{HostId, Name, ObjectId};
+use novacron_repository::access::{OpenError, StoreClient, run_step};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -53,6 +55,8 @@ pub(super) enum MaintenanceError {
     Remote(String),
     #[error("{count} backup(s) are damaged, such as {backup}: {cause}")]
     Damaged { count: usize, backup: String, cause: String },
+    #[error("in scope {0}: {1}")]
+    InScope(KeyScope, Box<MaintenanceError>),
     #[error("cannot write the backup to the member's data directory: {0}")]
     Scratch(#[from] io::Error),
     #[error(transparent)]
@@ -129,21 +133,53 @@ pub(super) struct RepositoryWorker<'a> {
 }
 
 impl RepositoryWorker<'_> {
-    /// Runs a step on the repository's host, or else on this member.
-    pub(super) async fn run(&self, mut step: MaintenanceStep) -> Result<StepOutput> {
+    /// Returns the host that runs the repository's steps, or `None` if this member does.
+    pub(super) fn runner(&self) -> Result<Option<HostId>> {
         let settings = &self.repository.spec.settings;
         let wanted = match (&settings.site, &settings.host) {
-            (None, None) => return Ok(run_step(self.access.clone(), step, None).await?),
+            (None, None) => return Ok(None),
             (None, Some(name)) => format!("host {name}"),
             (Some(site), _) => format!("a host in site {site}"),
         };
-        let host = self.context.state().maintenance_host(&self.repository).cloned();
-        let host = host.ok_or(MaintenanceError::Missing(wanted))?;
-        if let MaintenanceStep::Copy { to, .. } = &mut step {
-            **to = to.clone().for_site(host.site());
+        let host = self.context.state().maintenance_host(&self.repository).map(|it| it.meta.id);
+        host.map(Some).ok_or(MaintenanceError::Missing(wanted))
+    }
+
+    /// Returns what `runner` needs to open `scope`, or only to list the repository.
+    pub(super) async fn access_for(
+        &self,
+        runner: Option<HostId>,
+        scope: Option<KeyScope>,
+    ) -> Result<RepositoryAccess> {
+        let Some(host) = runner else { return Ok(self.access.in_scope(scope.unwrap_or_default())) };
+        Ok(Box::pin(self.context.source.keyring.access_for_host(&self.repository, host, scope))
+            .await?)
+    }
+
+    /// Runs a step that needs no scope's key.
+    pub(super) async fn run(&self, step: MaintenanceStep) -> Result<StepOutput> {
+        self.run_as(self.runner()?, None, step).await
+    }
+
+    pub(super) async fn run_in(
+        &self,
+        scope: KeyScope,
+        step: MaintenanceStep,
+    ) -> Result<StepOutput> {
+        self.run_as(self.runner()?, Some(scope), step).await
+    }
+
+    pub(super) async fn run_as(
+        &self,
+        runner: Option<HostId>,
+        scope: Option<KeyScope>,
+        step: MaintenanceStep,
+    ) -> Result<StepOutput> {
+        let access = self.access_for(runner, scope).await?;
+        match runner {
+            None => Ok(run_step(access, step, StoreClient::default()).await?),
+            Some(host) => Box::pin(self.context.run_on(Peer::Host(host), &access, &step)).await,
         }
-        let access = self.access.clone().for_site(host.site());
-        Box::pin(self.context.run_on(Peer::Host(host.meta.id), &access, &step)).await
     }
 
     /// Applies changes to the catalog, in commands of bounded size.
@@ -159,6 +195,21 @@ impl RepositoryWorker<'_> {
         }
         Ok(())
     }
+}
+
+/// Splits `items` into batches of at most `len` that each have one key, such as a scope.
+pub(super) fn batches<K: Ord + Copy, T: Clone>(
+    items: impl IntoIterator<Item = (T, K)>,
+    len: usize,
+) -> Vec<(K, Vec<T>)> {
+    let mut groups = BTreeMap::<K, Vec<T>>::new();
+    for (item, key) in items {
+        groups.entry(key).or_default().push(item);
+    }
+    groups
+        .iter()
+        .flat_map(|(key, all)| all.chunks(len).map(|batch| (*key, batch.to_vec())))
+        .collect()
 }
 
 /// Shortens a message, which may come from a server or host, for the Raft log.

@@ -423,6 +423,7 @@ impl TestMember {
             settings,
             secrets: Sealed { key: 1, bytes: Vec::new() },
             imported: true,
+            is_scoped: false,
         };
         self.propose(Command::create(Manifest::unnamed(repository, spec)));
         let origin = BackupOrigin {
@@ -433,7 +434,14 @@ impl TestMember {
             started_at: self.clock.timestamp(),
             is_volume: false,
         };
-        let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+        let request = DesiredBackup {
+            manifest,
+            repository,
+            origin,
+            parent: None,
+            parent_sequence: None,
+            full: false,
+        };
         let outcome = BackupOutcome::Failed { reason: "no space".to_owned() };
         let host = self.state().hosts().next().unwrap().meta.id;
         let report = Box::new(BackupReport { request, outcome });

@@ -28,6 +28,7 @@ export function BackupBadges({ backup }: { backup: Backup }) {
     <>
       <StateBadge state={state} tone={TONES[state]} title={error ?? undefined} />{" "}
       {backup.protected && <Badge>protected</Badge>}
+      {backup.distrust && <Badge tone="danger">untrusted</Badge>}
     </>
   );
 }

@@ -360,6 +360,13 @@ pub(super) fn backup_report() -> BackupReport {
         started_at: Timestamp(3),
         is_volume: false,
     };
-    let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+    let request = DesiredBackup {
+        manifest,
+        repository,
+        origin,
+        parent: None,
+        parent_sequence: None,
+        full: false,
+    };
     BackupReport { request, outcome: BackupOutcome::Failed { reason: "no space".to_owned() } }
 }

@@ -6,7 +6,11 @@ use novacron_protocol::backup::repository::{
     RepositoryAccess, RepositoryLocation, RepositorySecrets,
 };
 
-use crate::store::{DirectoryStore, ObjectStore, S3Config, S3Store, StoreError, Throttle};
+use super::relay::{MemberLink, RelayedStore};
+use crate::format::signature::ManifestSigner;
+use crate::store::{
+    DirectoryStore, ObjectStore, S3Config, S3Store, ScopedStore, StoreError, Throttle,
+};
 use crate::{Repository, RepositoryError, RepositoryKey};
 
 /// Failure to open or use a repository.
@@ -37,17 +41,71 @@ impl From<StoreError> for OpenError {
     }
 }
 
-/// Opens an initialised repository. `throttle` applies only to S3 outside the site. Blocks.
+/// How a process reaches repositories. The default suits a member.
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("StoreClient {{ .. }}")]
+pub struct StoreClient {
+    /// Applies only to direct access to S3 outside the site.
+    pub throttle: Option<Throttle>,
+    pub members: Option<Arc<dyn MemberLink>>,
+}
+
+/// Replaces the repository's key in `access` by the keys that `access.keys` names, and removes the
+/// credentials of a host that goes through a member.
 ///
 /// # Errors
-/// If the location is unreachable or holds no repository, or the key is wrong.
-pub fn open(
-    access: &RepositoryAccess,
-    throttle: Option<Throttle>,
-) -> Result<Repository, OpenError> {
-    let throttle = throttle.filter(|_| !access.is_in_site);
-    let store = open_store(&access.location, &access.secrets, throttle)?;
-    Repository::open(store, &key_of(access)?).map_err(|error| match &access.location {
+/// [`OpenError::Key`] if `access` has no key.
+pub fn derive_host_keys(access: &mut RepositoryAccess) -> Result<(), OpenError> {
+    let key = key_of(access);
+    access.secrets.key = None;
+    if access.via_member {
+        access.secrets = RepositorySecrets::default();
+    }
+    let (key, keys) = (key?, &mut access.keys);
+    (keys.config, keys.signing) =
+        (Some(key.of_config().into()), Some(key.of_signer(keys.signer).into()));
+    keys.scopes.iter_mut().for_each(|(scope, own)| *own = Some(key.of_scope(*scope).into()));
+    Ok(())
+}
+
+/// Opens the scope `access.scope` of an initialised repository. A host that lacks the key of that
+/// scope asks a member for it. Blocks.
+///
+/// # Errors
+/// If the location is unreachable or holds no repository, or a key is missing or wrong.
+pub fn open(access: &RepositoryAccess, client: &StoreClient) -> Result<Repository, OpenError> {
+    let (scope, keys, own_key) = (access.scope, &access.keys, key_of(access).ok());
+    let members = || client.members.clone().ok_or(OpenError::Key);
+    let scope_key = match (&own_key, keys.scopes.get(&scope).copied().flatten()) {
+        (Some(key), _) => key.of_scope(scope),
+        (None, Some(key)) => key.into(),
+        (None, None) => members()?.key(access.id, scope)?.into(),
+    };
+    let store: Arc<dyn ObjectStore> = if access.via_member {
+        let token = scope_key.token().into();
+        Arc::new(RelayedStore { link: members()?, repository: access.id, scope, token })
+    } else {
+        let throttle = client.throttle.clone().filter(|_| !access.is_in_site);
+        Arc::new(ScopedStore::new(open_store(&access.location, &access.secrets, throttle)?, scope))
+    };
+    let seed = own_key.map(|key| key.of_signer(keys.signer)).or(keys.signing.map(Into::into));
+    let signer = seed.map(|seed| ManifestSigner { signer: keys.signer, seed, scope });
+    let opened = Repository::open_with(store, &config_key(access)?, &scope_key, signer);
+    opened.map_err(|error| if access.via_member { error.into() } else { explain(access, error) })
+}
+
+/// Returns the whole store, after checking that it holds the repository of `access`. Blocks.
+///
+/// # Errors
+/// As [`open`].
+pub fn open_checked_store(access: &RepositoryAccess) -> Result<Arc<dyn ObjectStore>, OpenError> {
+    let store = open_store(&access.location, &access.secrets, None)?;
+    let config = Repository::read_config(&*store, &config_key(access)?);
+    config.map(|_| store).map_err(|error| explain(access, error))
+}
+
+fn explain(access: &RepositoryAccess, error: RepositoryError) -> OpenError {
+    match &access.location {
         RepositoryLocation::Directory { path }
             if matches!(error, RepositoryError::NotInitialized)
                 || matches!(std::fs::exists(path), Ok(false)) =>
@@ -55,7 +113,7 @@ pub fn open(
             OpenError::NotMounted(path.clone())
         }
         _ => error.into(),
-    })
+    }
 }
 
 /// Returns the store at `location` without accessing it.
@@ -83,6 +141,10 @@ pub fn open_store(
     })
 }
 
-pub(super) fn key_of(access: &RepositoryAccess) -> Result<RepositoryKey, OpenError> {
+pub(super) fn config_key(access: &RepositoryAccess) -> Result<RepositoryKey, OpenError> {
+    access.keys.config.map_or_else(|| Ok(key_of(access)?.of_config()), |key| Ok(key.into()))
+}
+
+fn key_of(access: &RepositoryAccess) -> Result<RepositoryKey, OpenError> {
     access.secrets.key.as_ref().and_then(|key| key.parse().ok()).ok_or(OpenError::Key)
 }

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
+use super::open::StoreClient;
 use super::step::run_step;
-use crate::store::Throttle;
 
 /// Time that a request waits for its step to end.
 const POLL_TIME: Duration = Duration::from_secs(2);
@@ -22,7 +22,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(300);
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("StepServer(..)")]
 pub struct StepServer {
-    throttle: Option<Throttle>,
+    client: StoreClient,
     steps: Arc<Mutex<BTreeMap<ObjectId, RunningStep>>>,
 }
 
@@ -33,13 +33,12 @@ struct RunningStep {
 }
 
 impl StepServer {
-    /// Returns the bandwidth limit for traffic to repositories.
-    pub fn throttle(&self) -> Option<Throttle> {
-        self.throttle.clone()
+    pub fn new(client: StoreClient) -> Self {
+        Self { client, steps: Arc::default() }
     }
 
-    pub fn new(throttle: Throttle) -> Self {
-        Self { throttle: Some(throttle), steps: Arc::default() }
+    pub fn client(&self) -> &StoreClient {
+        &self.client
     }
 
     /// Starts the requested step if it is new, and waits briefly for its result.
@@ -65,7 +64,7 @@ impl StepServer {
         steps.insert(id, RunningStep { status, polled: Arc::clone(&polled) });
         tokio::spawn(async move {
             let work = async {
-                let result = run_step(access, step, server.throttle).await;
+                let result = run_step(access, step, server.client).await;
                 status_tx.send_replace(match result {
                     Ok(output) => StepStatus::Done(Box::new(output)),
                     Err(error) => StepStatus::Failed(error.to_string()),

@@ -5,13 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::backup::catalog::BackupMetadata;
-use novacron_protocol::backup::maintenance::{MaintenanceStep, StepOutput, WRAPPED_KEYS};
+use novacron_protocol::backup::maintenance::{
+    DescribedBackup, MaintenanceStep, StepOutput, WRAPPED_KEYS,
+};
 use novacron_protocol::backup::repository::{RepositoryAccess, RepositoryLocation};
 use novacron_protocol::{ByteCount, ObjectId};
 
-use super::open::{OpenError, key_of, open, open_store};
-use crate::store::{DirectoryStore, ObjectStore, StoreError, Throttle};
-use crate::{DEFAULT_GRACE, Progress, Repository, RepositoryError};
+use super::open::{OpenError, StoreClient, config_key, open, open_checked_store, open_store};
+use crate::format::manifest::{PENDING, PROTECTED};
+use crate::format::pack::{MARKS, PACKS};
+use crate::store::{DirectoryStore, ObjectStore, StoreError, list_by_scope};
+use crate::{DEFAULT_GRACE, Layout, Progress, Repository, RepositoryError};
 
 const READ_PROBE: &str = "probes/read";
 const WRITE_PROBE: &str = "probes/write";
@@ -31,7 +35,7 @@ impl Drop for CancelOnDrop {
 pub async fn run_step(
     access: RepositoryAccess,
     step: MaintenanceStep,
-    throttle: Option<Throttle>,
+    client: StoreClient,
 ) -> Result<StepOutput, OpenError> {
     let progress = Arc::new(Progress::default());
     let _cancel = CancelOnDrop(Arc::clone(&progress));
@@ -39,7 +43,7 @@ pub async fn run_step(
     let (result_tx, result_rx) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()
         .name("maintenance".to_owned())
-        .spawn(move || drop(result_tx.send(run(&access, step, throttle, &progress))))
+        .spawn(move || drop(result_tx.send(run(&access, step, &client, &progress))))
         .map_err(|error| StoreError::Other(format!("cannot start a thread: {error}")))?;
     result_rx.await.map_err(|_| RepositoryError::Cancelled)?
 }
@@ -47,41 +51,47 @@ pub async fn run_step(
 fn run(
     access: &RepositoryAccess,
     step: MaintenanceStep,
-    throttle: Option<Throttle>,
+    client: &StoreClient,
     progress: &Progress,
 ) -> Result<StepOutput, OpenError> {
     let store = || open_store(&access.location, &access.secrets, None);
-    let repository = || open(access, throttle.clone());
+    let repository = || open(access, client);
     let mut output = StepOutput::default();
     match step {
         MaintenanceStep::Initialise => {
             if let RepositoryLocation::Directory { path } = &access.location {
                 DirectoryStore::create(path)?;
             }
-            match Repository::init(store()?, &key_of(access)?) {
+            match Repository::create(&*store()?, &config_key(access)?, Layout::default()) {
                 // An earlier attempt has succeeded.
-                Err(RepositoryError::AlreadyInitialized) if repository().is_ok() => {}
-                created => _ = created?,
+                Err(RepositoryError::AlreadyInitialized) if open_checked_store(access).is_ok() => {}
+                created => created?,
             }
         }
         MaintenanceStep::WriteProbe(value) => {
-            repository()?;
-            let store = store()?;
+            let store = open_checked_store(access)?;
             store.put(READ_PROBE, value.to_string().as_bytes())?;
             store.retain(READ_PROBE)?;
         }
         MaintenanceStep::ReadProbe(value) => read_probe(&*store()?, &access.location, value)?,
         MaintenanceStep::SaveKey { recipient, wrapped } => {
             // Opening proves that this is the repository's key, and that its directory is mounted.
-            repository()?;
-            let (store, key) = (store()?, format!("{WRAPPED_KEYS}{recipient}"));
+            let (store, key) = (open_checked_store(access)?, format!("{WRAPPED_KEYS}{recipient}"));
             store.put(&key, &wrapped)?;
             store.retain(&key)?;
         }
         MaintenanceStep::List => {
-            let repository = repository()?;
-            output.backups = repository.list()?.into_iter().collect();
-            output.protected = repository.protected()?;
+            let store = open_checked_store(access)?;
+            output.listed = Repository::list_all(&*store)?;
+            output.protected = list_by_scope(&*store, PROTECTED, |_| true)?;
+        }
+        MaintenanceStep::ListScopes { damaged } => {
+            let store = open_checked_store(access)?;
+            for folder in if damaged { &[MARKS][..] } else { &[PACKS, MARKS, PENDING] } {
+                let found =
+                    list_by_scope(&*store, folder, |name| !damaged || name.ends_with(".damaged"))?;
+                output.listed.extend(found.into_keys().map(|scope| (scope, Default::default())));
+            }
         }
         MaintenanceStep::Describe(backups) => return describe(&repository()?, backups),
         MaintenanceStep::Protect(backups) => {
@@ -104,7 +114,8 @@ fn run(
         MaintenanceStep::Verify(backups) => {
             let report = repository()?.verify(&backups, progress)?;
             output.damaged_pack = report.damaged_packs.into_iter().next();
-            output.backups = report.intact.into_iter().collect();
+            (output.backups, output.digests) =
+                (report.intact.into_iter().collect(), report.digests);
             output.damaged = causes(report.damaged);
         }
         MaintenanceStep::FindDamage(backups) => {
@@ -113,7 +124,7 @@ fn run(
             output.damaged = causes(report.damaged);
         }
         MaintenanceStep::Copy { backups, to } => {
-            let destination = open(&to, throttle.clone())?;
+            let destination = open(&to, client)?;
             let report = repository()?.sync_to(&destination, &backups, progress)?;
             output.backups = report.copied.into_iter().collect();
             output.damaged = causes(report.damaged);
@@ -138,8 +149,16 @@ fn read_probe(
 fn describe(repository: &Repository, backups: Vec<String>) -> Result<StepOutput, OpenError> {
     let mut output = StepOutput::default();
     for id in backups {
-        match repository.manifest(&id).map(|it| BackupMetadata::from_bytes(&it.metadata)) {
-            Ok(Ok(metadata)) => _ = output.metadata.insert(id, metadata),
+        let described = repository.signed_manifest(&id).map(|(manifest, signature)| {
+            let metadata = BackupMetadata::from_bytes(&manifest.metadata);
+            metadata.map(|metadata| DescribedBackup {
+                metadata,
+                digest: manifest.digest(),
+                signature,
+            })
+        });
+        match described {
+            Ok(Ok(described)) => _ = output.described.insert(id, described),
             Ok(Err(error)) => _ = output.damaged.insert(id, error.to_string()),
             Err(RepositoryError::BackupNotFound(_)) => {}
             Err(error) if error.is_damage() => _ = output.damaged.insert(id, error.to_string()),

@@ -31,8 +31,11 @@ impl Repository {
             // If this process stalled for a day, a prune took it for dead.
             if !self.exists(&pending)? {
                 outcome = self.check_packs(&packs);
-                if outcome.is_err() {
-                    self.store.delete(&key)?;
+                if outcome.is_err() && self.store.delete(&key).is_err() {
+                    // The store is append-only. The marks make the cluster examine the backup.
+                    packs
+                        .iter()
+                        .try_for_each(|pack| self.store.put(&Mark::Damaged.key(*pack), &[]))?;
                 }
             }
         }
@@ -56,6 +59,9 @@ impl Repository {
 
     fn put_manifest(&self, key: &str, manifest: &Manifest) -> Result<()> {
         let mut bytes = encode(manifest);
+        if let Some(signer) = &self.signer {
+            bytes.extend(encode(&signer.sign(&manifest.id, manifest.digest())));
+        }
         self.cipher.seal(key.as_bytes(), &mut bytes);
         Ok(self.store.put(key, &bytes)?)
     }

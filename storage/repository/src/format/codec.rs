@@ -63,6 +63,10 @@ impl BlobDecoder {
         self.zstd
             .decompress_to_buffer(frame, &mut self.plain)
             .map_err(|_| blob.damaged("cannot be decompressed"))?;
+        // Any holder of the key can seal other data under this id, and memory can be faulty.
+        if cipher.blob_id(&self.plain) != blob.id {
+            return Err(blob.damaged("does not match its hash"));
+        }
         Ok(&self.plain)
     }
 }

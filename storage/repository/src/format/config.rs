@@ -3,11 +3,11 @@
 use bincode::{Decode, Encode};
 
 use super::encoding::{decode, encode};
-use super::key::Cipher;
+pub(crate) use super::key::CONFIG;
+use super::key::RepositoryKey;
 use super::layout::Layout;
 use crate::error::{RepositoryError, Result};
 
-pub(crate) const CONFIG: &str = "config";
 const MAGIC: &[u8] = b"novacron-repository\n";
 const VERSION: u8 = 1;
 
@@ -18,16 +18,16 @@ pub(crate) struct Config {
 }
 
 impl Config {
-    pub(crate) fn seal(&self, cipher: &Cipher) -> Vec<u8> {
+    pub(crate) fn seal(&self, config_key: &RepositoryKey) -> Vec<u8> {
         let mut sealed = encode(self);
-        cipher.seal(CONFIG.as_bytes(), &mut sealed);
+        config_key.seal(&mut sealed);
         let mut bytes = [MAGIC, &[VERSION], &sealed].concat();
         // A checksum without a key distinguishes damage from a wrong key.
         bytes.extend_from_slice(blake3::hash(&bytes).as_bytes());
         bytes
     }
 
-    pub(crate) fn open(cipher: &Cipher, bytes: &[u8]) -> Result<Self> {
+    pub(crate) fn open(config_key: &RepositoryKey, bytes: &[u8]) -> Result<Self> {
         let (&version, sealed) = bytes
             .split_last_chunk::<32>()
             .filter(|(body, checksum)| blake3::hash(body) == **checksum)
@@ -37,7 +37,7 @@ impl Config {
             return Err(RepositoryError::UnsupportedVersion(version));
         }
         let mut sealed = sealed.to_vec();
-        let plain = cipher.open(CONFIG.as_bytes(), &mut sealed).ok_or(RepositoryError::WrongKey)?;
+        let plain = config_key.open(&mut sealed).ok_or(RepositoryError::WrongKey)?;
         let config: Self = decode(CONFIG, plain)?;
         if !config.layout.is_valid() {
             return Err(RepositoryError::damaged(CONFIG, "its sizes are out of range"));

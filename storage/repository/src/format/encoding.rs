@@ -13,10 +13,19 @@ pub(crate) fn encode(value: &impl Encode) -> Vec<u8> {
 
 /// Decodes all of `bytes`. Errors name `object`.
 pub(crate) fn decode<T: Decode<()>>(object: &str, bytes: &[u8]) -> Result<T> {
-    let config = bincode::config::legacy().with_limit::<MAX_DECODED_BYTES>();
-    match bincode::decode_from_slice(bytes, config) {
-        Ok((value, used)) if used == bytes.len() => Ok(value),
-        Ok(_) => Err(RepositoryError::damaged(object, "it has trailing bytes")),
-        Err(error) => Err(RepositoryError::damaged(object, error)),
+    match decode_start(object, bytes)? {
+        (value, []) => Ok(value),
+        _ => Err(RepositoryError::damaged(object, "it has trailing bytes")),
     }
+}
+
+/// Decodes the start of `bytes`, and returns the rest too.
+pub(crate) fn decode_start<'a, T: Decode<()>>(
+    object: &str,
+    bytes: &'a [u8],
+) -> Result<(T, &'a [u8])> {
+    let config = bincode::config::legacy().with_limit::<MAX_DECODED_BYTES>();
+    let decoded = bincode::decode_from_slice(bytes, config);
+    let (value, used) = decoded.map_err(|error| RepositoryError::damaged(object, error))?;
+    Ok((value, &bytes[used..]))
 }

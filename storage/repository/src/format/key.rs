@@ -3,15 +3,20 @@
 use std::fmt;
 use std::str::FromStr;
 
+use novacron_protocol::Digest;
+use novacron_protocol::backup::keys::{DerivedKey, HostSigner, KeyScope};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 
+use super::encoding::encode;
 use crate::error::RepositoryError;
 
+/// Key of the object that identifies a repository.
+pub(crate) const CONFIG: &str = "config";
 /// Bytes that encryption appends: the tag and the nonce.
 pub(crate) const SEAL_BYTES: usize = 16 + NONCE_LEN;
 
-/// The 256-bit secret of a repository. Its text form is 64 hexadecimal digits.
+/// The 256-bit secret of a repository, or a key that derives from it. Its text form is 64 hexadecimal digits.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RepositoryKey(blake3::Hash);
 
@@ -42,12 +47,76 @@ impl RepositoryKey {
         blake3::Hash::from(derived).to_hex()[..16].to_owned()
     }
 
+    /// Derives the key of `scope` from a repository's key.
+    #[must_use]
+    pub fn of_scope(&self, scope: KeyScope) -> Self {
+        match scope {
+            KeyScope::Unscoped => self.clone(),
+            _ => self.derive("novacron repository 1 scope", scope.to_string().as_bytes()),
+        }
+    }
+
+    /// Whether `token` proves possession of this key. Takes constant time.
+    pub fn is_token(&self, token: &DerivedKey) -> bool {
+        self.token() == Self::from(*token)
+    }
+
+    pub(crate) fn token(&self) -> Self {
+        self.derive("novacron repository 1 token", &[])
+    }
+
+    /// Derives the Ed25519 seed of a host, or of the members, from a repository's key.
+    pub(crate) fn of_signer(&self, signer: Option<HostSigner>) -> Self {
+        self.derive("novacron repository 1 signer", &encode(&signer))
+    }
+
+    /// Returns the key that opens the `config` of a repository with this key, and nothing else.
+    pub(crate) fn of_config(&self) -> Self {
+        self.cipher().of_context(CONFIG.as_bytes())
+    }
+
+    fn derive(&self, purpose: &str, input: &[u8]) -> Self {
+        Self(blake3::keyed_hash(&blake3::derive_key(purpose, self.as_bytes()), input))
+    }
+
+    /// Encrypts `data` in place.
+    pub(crate) fn seal(&self, data: &mut Vec<u8>) {
+        let nonce = random();
+        self.aead()
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), data)
+            .expect("objects are far below the 64 GiB limit of GCM");
+        data.extend_from_slice(&nonce);
+    }
+
+    /// Decrypts in place. Returns `None` if the data or key is not what was sealed.
+    pub(crate) fn open<'a>(&self, sealed: &'a mut [u8]) -> Option<&'a [u8]> {
+        let (data, nonce) = sealed.split_last_chunk_mut()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        Some(self.aead().open_in_place(nonce, Aad::empty(), data).ok()?)
+    }
+
+    fn aead(&self) -> LessSafeKey {
+        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, self.as_bytes()).expect("a 256-bit key"))
+    }
+
     pub(crate) fn cipher(&self) -> Cipher {
         Cipher {
             id_key: blake3::derive_key("novacron repository 1 id", self.as_bytes()),
             name_key: blake3::derive_key("novacron repository 1 name", self.as_bytes()),
             data_key: blake3::derive_key("novacron repository 1 data", self.as_bytes()),
         }
+    }
+}
+
+impl From<DerivedKey> for RepositoryKey {
+    fn from(key: DerivedKey) -> Self {
+        Self::from_bytes(key.0.0)
+    }
+}
+
+impl From<RepositoryKey> for DerivedKey {
+    fn from(key: RepositoryKey) -> Self {
+        Self(Digest(*key.as_bytes()))
     }
 }
 
@@ -92,24 +161,17 @@ impl Cipher {
 
     /// Encrypts `data` in place. It can only be opened with the same `context`.
     pub(crate) fn seal(&self, context: &[u8], data: &mut Vec<u8>) {
-        let nonce = random();
-        self.aead(context)
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), data)
-            .expect("objects are far below the 64 GiB limit of GCM");
-        data.extend_from_slice(&nonce);
+        self.of_context(context).seal(data);
     }
 
     /// Decrypts in place. Returns `None` if the data, context or key is not what was sealed.
     pub(crate) fn open<'a>(&self, context: &[u8], sealed: &'a mut [u8]) -> Option<&'a [u8]> {
-        let (data, nonce) = sealed.split_last_chunk_mut()?;
-        let nonce = Nonce::assume_unique_for_key(*nonce);
-        Some(self.aead(context).open_in_place(nonce, Aad::empty(), data).ok()?)
+        self.of_context(context).open(sealed)
     }
 
     /// A key for each context avoids GCM's limit of 2^32 random nonces (NIST SP 800-38D, 8.3).
-    fn aead(&self, context: &[u8]) -> LessSafeKey {
-        let key = blake3::keyed_hash(&self.data_key, context);
-        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_bytes()).expect("a 256-bit key"))
+    fn of_context(&self, context: &[u8]) -> RepositoryKey {
+        RepositoryKey(blake3::keyed_hash(&self.data_key, context))
     }
 }
 

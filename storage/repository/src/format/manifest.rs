@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
+use novacron_protocol::Digest;
+use novacron_protocol::backup::keys::ManifestSignature;
 
-use super::encoding::decode;
+use super::encoding::{decode, decode_start, encode};
 use super::layout::Layout;
 use super::pack::{BlobRef, PackId};
 use crate::error::{RepositoryError, Result};
@@ -34,6 +36,8 @@ pub struct Manifest {
     /// Bytes of packs written by the attempt that completed.
     pub stored_bytes: u64,
 }
+
+pub(crate) type SignedManifest = (Manifest, Option<ManifestSignature>);
 
 /// One disk or attachment of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -95,8 +99,14 @@ impl Manifest {
         segments.flat_map(|segment| segment.packs.iter().copied())
     }
 
-    pub(crate) fn parse(object: &str, bytes: &[u8], layout: Layout) -> Result<Self> {
-        let manifest: Self = decode(object, bytes)?;
+    /// Hashes the manifest, and through the ids in it, all data of the backup.
+    pub fn digest(&self) -> Digest {
+        Digest::of(&encode(self))
+    }
+
+    pub(crate) fn parse(object: &str, bytes: &[u8], layout: Layout) -> Result<SignedManifest> {
+        let (manifest, rest): (Self, _) = decode_start(object, bytes)?;
+        let signature = (!rest.is_empty()).then(|| decode(object, rest)).transpose()?;
         let valid = manifest.indexes().all(|disk| {
             disk.segments.len() == layout.segment_count(disk.size_bytes)
                 && disk.segments.iter().flatten().all(|segment| segment.index.is_valid())
@@ -104,7 +114,7 @@ impl Manifest {
         if !valid || manifest.attachments.iter().any(|it| it.size_bytes > MAX_ATTACHMENT_BYTES) {
             return Err(RepositoryError::damaged(object, "its sizes are out of range"));
         }
-        Ok(manifest)
+        Ok((manifest, signature))
     }
 }
 

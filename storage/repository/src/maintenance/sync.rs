@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
+use novacron_protocol::Digest;
+
 use crate::backup::BackupRequest;
 use crate::error::{RepositoryError, Result, if_intact};
 use crate::format::manifest::Manifest;
@@ -39,12 +41,14 @@ impl Repository {
     /// The repositories may have different keys. Copies keep their id, time, metadata and
     /// protection. Nothing is deleted, and a call after an interruption resumes.
     ///
+    /// Each id comes with the digest that its manifest must have, if that is known.
+    ///
     /// # Errors
     /// As [`Self::backup`]. Damage in the source is part of the report.
     pub fn sync_to(
         &self,
         destination: &Self,
-        ids: &[String],
+        ids: &[(String, Option<Digest>)],
         progress: &Progress,
     ) -> Result<SyncReport> {
         destination.lock_interrupted_commits()?;
@@ -52,9 +56,9 @@ impl Repository {
         let to_protect = &self.protected()? - &destination.protected()?;
         let mut report = SyncReport::default();
         let mut backups = BTreeSet::new();
-        for id in ids {
+        for (id, digest) in ids {
             progress.check()?;
-            if let Some(manifest) = report.tolerate(id, self.manifest(id))? {
+            if let Some(manifest) = report.tolerate(id, self.pinned_manifest(id, *digest))? {
                 backups.insert((manifest.created_ms, id.as_str(), manifest.group));
             }
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use novacron_protocol::Digest;
 use parking_lot::Mutex;
 
 use crate::error::{RepositoryError, Result, if_intact};
@@ -17,6 +18,8 @@ use crate::repository::Repository;
 pub struct VerifyReport {
     /// Ids of the backups that can be restored.
     pub intact: Vec<String>,
+    /// The digests of their manifests.
+    pub digests: BTreeMap<String, Digest>,
     /// Ids of the others, each with its first error, which may be that it does not exist.
     pub damaged: Vec<(String, RepositoryError)>,
     /// Keys of missing and corrupt packs, also where no backup needs the corrupt part.
@@ -72,7 +75,10 @@ impl Repository {
         let mut report = VerifyReport::default();
         for id in ids {
             match verifier.verify_backup(id) {
-                Ok(()) => report.intact.push(id.clone()),
+                Ok(digest) => {
+                    report.intact.push(id.clone());
+                    report.digests.insert(id.clone(), digest);
+                }
                 Err(error @ RepositoryError::BackupNotFound(_)) => {
                     report.damaged.push((id.clone(), error));
                 }
@@ -105,26 +111,18 @@ impl Repository {
         table: &[BlobRef],
     ) -> Result<IntactPack> {
         for (blob, gap_bytes) in stored_blobs(table) {
-            self.verify_hash(blob, decoder.open(&self.cipher, blob, gap_bytes, &mut bytes)?)?;
+            decoder.open(&self.cipher, blob, gap_bytes, &mut bytes)?;
         }
         let gaps = table.iter().filter(|it| it.id == GAP).map(|it| it.location.offset).collect();
         Ok(IntactPack { size_bytes: bytes.len() as u64, gaps })
     }
-
-    /// Detects corruption that happened before encryption, such as in the host's memory.
-    fn verify_hash(&self, blob: &BlobRef, data: &[u8]) -> Result<()> {
-        if self.cipher.blob_id(data) != blob.id {
-            return Err(blob.damaged("does not match its hash"));
-        }
-        Ok(())
-    }
 }
 
 impl Verifier<'_> {
-    fn verify_backup(&self, id: &str) -> Result<()> {
+    fn verify_backup(&self, id: &str) -> Result<Digest> {
         let manifest = self.repository.manifest(id)?;
         self.progress.add_total(manifest.indexes().map(|disk| disk.size_bytes).sum());
-        let mut outcome = Ok(());
+        let mut outcome = Ok(manifest.digest());
         for disk in manifest.indexes() {
             for number in 0..disk.segments.len() {
                 self.progress.check()?;
@@ -162,7 +160,7 @@ impl Verifier<'_> {
             let pack = &chunk.location.pack;
             let is_checked = matches!(self.packs.lock().get(pack), Some(Some(it)) if !it.gaps.contains(&chunk.location.offset));
             if is_examined(pack) && !is_checked {
-                self.repository.verify_hash(chunk, &self.repository.read_blob(chunk)?)?;
+                self.repository.read_blob(chunk)?;
             }
         }
         Ok(())

@@ -38,7 +38,10 @@ fn every_backup_restores_after_random_writes_resizes_deletions_and_syncs() {
         disk.dirty = Some(Vec::new());
         kept.push((id, disk.clone()));
         let ids = fixture.repository.list().unwrap();
-        fixture.repository.sync_to(&mirror.repository, &ids, &Progress::default()).unwrap();
+        fixture
+            .repository
+            .sync_to(&mirror.repository, &unpinned(&ids), &Progress::default())
+            .unwrap();
         if kept.len() > 3 {
             let (id, disk) = kept.remove(random(4));
             for fixture in [&fixture, &mirror] {
@@ -183,8 +186,13 @@ fn all_parts_of_a_backup_are_encrypted_and_survive_a_sync() {
     fixture.backup("a2", None, &root).unwrap();
 
     let (ids, mirror) = (fixture.repository.list().unwrap(), mirror.repository);
-    assert_eq!(fixture.repository.sync_to(&mirror, &ids, &progress).unwrap().copied, ids);
-    assert!(fixture.repository.sync_to(&mirror, &ids, &progress).unwrap().copied.is_empty());
+    assert_eq!(
+        fixture.repository.sync_to(&mirror, &unpinned(&ids), &progress).unwrap().copied,
+        ids
+    );
+    assert!(
+        fixture.repository.sync_to(&mirror, &unpinned(&ids), &progress).unwrap().copied.is_empty()
+    );
     assert_eq!(mirror.manifest("a2").unwrap().read_bytes, 0);
     let copy = mirror.manifest("a1").unwrap();
     assert_eq!((copy.created_ms, &copy.metadata[..]), (1, request.metadata));
@@ -206,7 +214,8 @@ fn a_sync_names_a_damaged_backup_and_copies_the_others() {
     fixture.flip(&fixture.objects("packs/")[0].key, 0);
     fixture.backup("b2", None, &TestDisk::new(2, 3)).unwrap();
     let ids = fixture.repository.list().unwrap();
-    let report = fixture.repository.sync_to(&mirror, &ids, &Progress::default()).unwrap();
+    let report =
+        fixture.repository.sync_to(&mirror, &unpinned(&ids), &Progress::default()).unwrap();
     assert_eq!(report.damaged[0].0, "a1");
     assert_eq!(mirror.list().unwrap(), ["b2"]);
 }
@@ -237,8 +246,9 @@ fn a_sync_fails_until_the_copy_is_locked() {
         "retain backups/a1" => Err(StoreError::Unavailable("timeout".into())),
         _ => Ok(()),
     });
-    let sync =
-        |to: &Fixture| fixture.repository.sync_to(&to.repository, &ids, &Progress::default());
+    let sync = |to: &Fixture| {
+        fixture.repository.sync_to(&to.repository, &unpinned(&ids), &Progress::default())
+    };
     assert_eq!([&failing, &failing, &mirror].map(|to| sync(to).is_ok()), [false, false, true]);
 }
 
@@ -258,4 +268,8 @@ fn invalid_repeated_and_cancelled_requests_add_no_backup() {
     progress.cancel();
     assert!(backup(&[("root", &disk)]).contains("cancelled"));
     assert_eq!(fixture.repository.list().unwrap(), ["a1"]);
+}
+
+fn unpinned(ids: &[String]) -> Vec<(String, Option<novacron_protocol::Digest>)> {
+    ids.iter().map(|id| (id.clone(), None)).collect()
 }

@@ -5,5 +5,6 @@ mod backups;
 mod compaction;
 mod faults;
 mod retention;
+mod scopes;
 mod stores;
 mod support;

@@ -90,7 +90,14 @@ impl HostBackups {
                 is_volume: false,
             };
             let (manifest, repository) = (ObjectId::from_uuid(rng.uuid()), repository::id());
-            let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
+            let request = DesiredBackup {
+                manifest,
+                repository,
+                origin,
+                parent: None,
+                parent_sequence: None,
+                full: false,
+            };
             self.running.push(RunningBackup {
                 request,
                 rollbacks: Some(vm.rollbacks),

@@ -78,7 +78,7 @@ pub(super) fn create() -> [Command; 2] {
         Command::create(Manifest::new(
             id(),
             name(),
-            RepositorySpec { settings: settings(), secrets, imported: false },
+            RepositorySpec { settings: settings(), secrets, imported: false, is_scoped: false },
         )),
         Command::create(Manifest::new(id(), name(), ScheduleSpec { settings: schedule(), author })),
     ]
@@ -128,7 +128,11 @@ impl Repository {
         ledger.note(format!("  {} is backed up with {content:?}", vm.name));
         let new = StoredBackup { content, stored_at: ledger.now, metadata, trashed_at: None };
         let metadata = Box::new(self.0.entry(request.manifest).or_insert(new).metadata.clone());
-        BackupOutcome::Complete { metadata, statistics: BackupStatistics::default() }
+        BackupOutcome::Complete {
+            metadata,
+            statistics: BackupStatistics::default(),
+            stored: Default::default(),
+        }
     }
 
     /// Returns the changes that add the backups which the catalog lacks.
@@ -144,6 +148,8 @@ impl Repository {
             manifest,
             metadata: Box::new(it.metadata.clone()),
             protected: false,
+            stored: Default::default(),
+            author: Default::default(),
         }))
     }
 }

@@ -77,7 +77,7 @@ fn skipped_disk_is_left_alone(lab: &Lab) -> Result<()> {
 }
 
 fn prune_does_what_its_preview_said(lab: &Lab, older: &str) -> Result<()> {
-    run(lab, "repository edit default --keep-last 1")?;
+    run(lab, "repository edit default --min-age-hours 0 --keep-last 1")?;
     let preview = lab.cli().run_line("repository prune default --dry-run")?;
     ensure!(preview.contains(older) && preview.contains("delete 1 backup(s) of VMs and keep 1"));
     run(lab, &format!("backup show {older}; repository prune default; trash restore {older}"))?;

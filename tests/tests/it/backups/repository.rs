@@ -67,7 +67,7 @@ fn damage_that_a_restore_or_full_backup_meets_is_recorded_and_healed() -> Result
         for (copy, is_restored_first) in [("one", true), ("two", false)] {
             let damaged = [back_up(lab)?, back_up(lab)?];
             let script =
-                "for pack in packs/*/*; do echo damage | dd of=$pack seek=999 conv=notrunc; done";
+                "for pack in packs/*/*/*; do echo damage | dd of=$pack seek=999 conv=notrunc; done";
             process::output(Command::new("sh").args(["-ec", script]).current_dir(&dir))?;
             let healed: BackupView = if is_restored_first {
                 fails(lab, &format!("backup restore {} --as bad", damaged[0].meta.id), "damaged")?;
@@ -98,6 +98,8 @@ fn retention_and_protection_survive_a_sync_and_the_loss_of_the_catalog() -> Resu
         succeeds(lab, &format!("{create} --host h1"), "is ready")?;
         succeeds(lab, "repository sync default --to copy", "3 backup(s) copied")?;
         succeeds(lab, "repository edit default --keep-last 1", "")?;
+        succeeds(lab, "repository prune default --immediate", "0 backup(s) deleted")?;
+        succeeds(lab, "repository edit default --min-age-hours 0", "")?;
         succeeds(lab, "repository prune default", "1 backup(s) deleted")?;
         ensure!([&protected, &old, &new].map(|it| show(lab, it).is_ok()) == [true, false, true]);
 
@@ -106,7 +108,11 @@ fn retention_and_protection_survive_a_sync_and_the_loss_of_the_catalog() -> Resu
         succeeds(lab, "repository delete copy", "")?;
         succeeds(lab, "repository delete default", "")?;
         fails(lab, &format!("{create} --key-file {other}"), "wrong key")?;
-        succeeds(lab, &format!("repository edit copy --key-file {key} --keep-last 1"), "")?;
+        succeeds(
+            lab,
+            &format!("repository edit copy --key-file {key} --min-age-hours 0 --keep-last 1"),
+            "",
+        )?;
         succeeds(lab, "repository check copy", "3 backup(s) found, 3 added")?;
         succeeds(lab, "repository prune copy", "1 backup(s) deleted")
     })
@@ -122,6 +128,7 @@ mod long {
             let dir = lab.add_repository()?.display().to_string();
             let on_host = |script: &str| lab.hosts[0].space.shell(&script.replace("DIR", &dir));
             create_vm(lab)?;
+            succeeds(lab, "repository edit default --direct", "")?;
             on_host("cp -a DIR DIR.copy && mount -t tmpfs -o size=1m none DIR")?;
             succeeds(lab, "repository check default", "host h1: directory")?;
             fails(lab, "backup create web", "not mounted")?;
@@ -144,7 +151,7 @@ mod long {
             ensure!(!fs::exists(pack.trim())?, "the damaged pack remains");
             succeeds(lab, "repository verify default", "1 backup(s) are intact")?;
 
-            on_host("rm DIR/backups/*")?;
+            on_host("rm DIR/backups/*/*")?;
             fails(lab, "repository verify default", "its manifest is missing")?;
             succeeds(lab, "repository scan default", "1 missing")?;
             ensure!(show(lab, &second).is_err());
@@ -164,7 +171,8 @@ mod long {
             fails(lab, "repository back-up-control-plane default", "cluster recovery-key")?;
             process::run("age-keygen", &["-o", &identity])?;
             let public = process::run("age-keygen", &["-y", &identity])?;
-            let update = "repository edit default --keep-last 1 --control-plane-key";
+            let update =
+                "repository edit default --min-age-hours 0 --keep-last 1 --control-plane-key";
             succeeds(lab, &format!("{update} {}", public.trim()), "")?;
             succeeds(lab, "repository back-up-control-plane default", "written")?;
             succeeds(lab, "key rotate", "")?;
@@ -188,30 +196,46 @@ mod long {
 }
 
 mod integrations {
+    use novacron_protocol::backup::repository::RepositorySecrets;
     use novacron_tests::lab::network::member_address;
     use novacron_tests::lab::process::Daemon;
 
     use super::*;
+    use crate::backups::stolen_host::with_stolen_host;
+
+    /// Starts a server with a bucket that has Object Lock, and returns the bucket's URL too.
+    fn start_minio(lab: &Lab) -> Result<(Daemon, String)> {
+        // The lab has its own network namespace, so MinIO's default port is free.
+        let (dir, url) = (lab.dir().display(), format!("http://{}:9000/vms", member_address(1)));
+        let mut argv = lab.network.net.entry();
+        let server = format!("env MINIO_BROWSER=off minio server -S {dir}/certs {dir}/s3");
+        argv.extend(server.split(' ').map(str::to_owned));
+        let mut minio = Daemon::new("minio", argv, &lab.dir().join("minio.log"));
+        minio.start()?;
+        let create_bucket = format!(
+            "curl -sf --noproxy '*' -XPUT --aws-sigv4 aws:amz:us-east-1:s3 -u \
+                 minioadmin:minioadmin -Hx-amz-bucket-object-lock-enabled:true {url}"
+        );
+        wait::for_true("MinIO", LIMIT, || lab.hosts[0].space.shell(&create_bucket).map(|_| true))?;
+        Ok((minio, url))
+    }
+
+    #[test]
+    fn bucket_behind_a_member_gives_a_thief_only_the_past_of_one_site() -> Result<()> {
+        let mut server = None;
+        with_stolen_host("stolen3", |lab| {
+            let (_, url) = server.insert(start_minio(lab)?);
+            succeeds(lab, &format!("repository create default {url}/lab"), "is ready")?;
+            let [access_key_id, secret_access_key] = CREDENTIALS.map(|it| Some(it.1.to_owned()));
+            Ok(RepositorySecrets { key: None, access_key_id, secret_access_key })
+        })
+    }
 
     #[test]
     fn backup_to_s3_outlasts_an_outage_and_is_locked() -> Result<()> {
         let plan = Plan { name: "minio".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
         testing::with_lab(plan, CpuLoad::High, |lab| {
-            // The lab has its own network namespace, so MinIO's default port is free.
-            let (dir, url) =
-                (lab.dir().display(), format!("http://{}:9000/vms", member_address(1)));
-            let mut argv = lab.network.net.entry();
-            let server = format!("env MINIO_BROWSER=off minio server -S {dir}/certs {dir}/s3");
-            argv.extend(server.split(' ').map(str::to_owned));
-            let mut minio = Daemon::new("minio", argv, &lab.dir().join("minio.log"));
-            minio.start()?;
-            let create_bucket = format!(
-                "curl -sf --noproxy '*' -XPUT --aws-sigv4 aws:amz:us-east-1:s3 -u \
-                 minioadmin:minioadmin -Hx-amz-bucket-object-lock-enabled:true {url}"
-            );
-            wait::for_true("MinIO", LIMIT, || {
-                lab.hosts[0].space.shell(&create_bucket).map(|_| true)
-            })?;
+            let (mut minio, url) = start_minio(lab)?;
             succeeds(lab, &format!("repository create s3 {url}/lab --lock-days 1"), "is ready")?;
             create_vm(lab)?;
             let first = back_up(lab)?;
@@ -224,7 +248,7 @@ mod integrations {
             succeeds(lab, &format!("operation wait {}", operation.trim()), "")?;
 
             fails(lab, &format!("backup delete {} --purge", first.meta.id), "Object Lock")?;
-            succeeds(lab, "repository edit s3 --keep-last 1", "")?;
+            succeeds(lab, "repository edit s3 --min-age-hours 0 --keep-last 1", "")?;
             succeeds(lab, "repository prune s3 --immediate", "0 backup(s) deleted")?;
             succeeds(lab, "repository verify s3", "2 backup(s) are intact")?;
             lab.add_repository()?;

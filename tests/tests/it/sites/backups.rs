@@ -35,6 +35,7 @@ fn qemu_io(host: &Host, vm: &str, options: &[&str]) -> Result<()> {
 fn create_ledger(site: &TestSite) -> Result<(String, ObjectId)> {
     let (cli, fleet) = (site.lab.cli(), site.lab.fleet());
     site.lab.add_repository()?;
+    site.lab.cli().run_line("repository edit default --direct")?;
     cli.run_line(&format!(
         "vm create ledger --image sector --memory 64MiB --disk 64MiB --site {SITE} --ha=restore \
          --label role=ledger"

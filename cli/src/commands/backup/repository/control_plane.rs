@@ -1,6 +1,8 @@
 //! `novacron repository fetch-control-plane`: reads a control-plane backup without a cluster.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use novacron_atomic_file::{AtomicFile, Fsync};
 use novacron_protocol::UtcTime;
@@ -31,9 +33,17 @@ pub(super) fn fetch(invocation: &Invocation, args: &FetchArgs) -> CliResult {
         return Err(failure(format!("{} already exists", args.file.display())));
     }
     let key = args.location.key(&args.key_file)?;
-    let repository = Repository::open(args.location.store()?, &key).map_err(failure)?;
-    let ids = repository.list().map_err(failure)?;
-    let found = (ids.iter())
+    let store = args.location.store()?;
+    Repository::open(Arc::clone(&store), &key).map_err(failure)?;
+    // Any host can choose the ids in its site's scopes.
+    let all = Repository::list_all(&*store)
+        .map_err(failure)?
+        .into_iter()
+        .filter(|it| it.0.site().is_none());
+    let scopes = BTreeMap::from_iter(
+        all.flat_map(|(scope, ids)| ids.into_iter().map(move |id| (id, scope))),
+    );
+    let found = (scopes.keys())
         .filter(|id| args.backup.as_ref().is_none_or(|wanted| wanted == *id))
         .filter_map(|id| Some((parse_control_plane_id(id)?, id)));
     let hint = "list the backups with `novacron backup offline list`, and pass one to --backup";
@@ -46,6 +56,7 @@ pub(super) fn fetch(invocation: &Invocation, args: &FetchArgs) -> CliResult {
     if first != cluster {
         return Err(failure("the repository has backups of several clusters").hint(hint));
     }
+    let repository = Repository::open_scope(store, &key, scopes[id]).map_err(failure)?;
     let (manifest, progress) = (repository.manifest(id).map_err(failure)?, Progress::default());
     let (partial, file) = AtomicFile::create(&args.file).map_err(failure)?;
     repository.restore_to_file(&manifest, CONTROL_PLANE, &file, &progress).map_err(failure)?;

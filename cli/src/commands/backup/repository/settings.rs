@@ -38,6 +38,9 @@ pub(crate) struct EditArgs {
     /// Allow all projects
     #[arg(long, conflicts_with = "allow")]
     allow_all: bool,
+    /// Make hosts go through a member again, which only lets them add backups
+    #[arg(long, conflicts_with = "direct")]
+    no_direct: bool,
     /// Run maintenance on the leader again
     #[arg(long, conflicts_with = "host")]
     no_host: bool,
@@ -77,6 +80,12 @@ struct SettingsArgs {
     /// Verify all backups at this interval instead of weekly; 0 for never
     #[arg(long, value_name = "DAYS")]
     verify_days: Option<u32>,
+    /// Let new backups take part in retention only after this many hours [default: 24]
+    #[arg(long, value_name = "HOURS")]
+    min_age_hours: Option<u32>,
+    /// Let hosts open the location themselves, which works without members but lets them delete backups
+    #[arg(long)]
+    direct: bool,
     /// Keep the newest N backups of each VM
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
@@ -113,6 +122,8 @@ impl SettingsArgs {
             spec.projects = self.allow;
         }
         spec.default |= self.default;
+        spec.direct |= self.direct;
+        spec.min_age_hours = self.min_age_hours.or(spec.min_age_hours);
         spec.host = self.host.or(spec.host);
         spec.site = self.only_site.or(spec.site);
         spec.control_plane_key = self.control_plane_key.or(spec.control_plane_key);
@@ -164,6 +175,7 @@ pub(super) fn edit(invocation: &Invocation, args: EditArgs) -> CliResult {
         *old = new;
     }
     spec.secrets = args.new_credentials.then(credentials).transpose()?;
+    spec.direct &= !args.no_direct;
     spec.host.take_if(|_| args.no_host);
     spec.site.take_if(|_| args.all_sites);
     spec.projects.retain(|_| !args.allow_all);

@@ -37,6 +37,11 @@ pub(super) fn show(invocation: &Invocation, repository: &RepositoryView) -> Stri
         .push("default", Cell::new(if spec.default { "yes" } else { "no" }))
         .push("projects", Cell::new(if projects.is_empty() { "all" } else { &projects }))
         .push("keeps", Cell::new(retention(spec.retention)))
+        .push("minimum age", Cell::new(format!("{} hour(s)", spec.min_age().0 / 3_600_000)))
+        .push(
+            "host access",
+            Cell::new(if spec.is_direct() { "direct" } else { "append-only, through a member" }),
+        )
         .push(
             "verified",
             Cell::or_dash(spec.verify_interval_days().map(|days| format!("every {days} day(s)"))),

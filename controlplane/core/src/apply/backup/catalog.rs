@@ -5,6 +5,7 @@ use std::sync::Arc;
 use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupOutcome, BackupReport, BackupState, BackupStatistics,
 };
+use novacron_protocol::backup::keys::{ManifestAuthor, StoredManifest};
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::storage::missing::name_disks;
@@ -101,12 +102,15 @@ impl Transaction<'_> {
         let message = format!("backup of {subject} started");
         let latest = self
             .backups_of(new.vm)
-            .filter(|it| is_sibling(it) && it.status.metadata.is_some())
+            .filter(|it| {
+                is_sibling(it) && it.status.metadata.is_some() && it.status.distrust.is_none()
+            })
             .max_by_key(|it| it.sequence());
         let parent = latest.map(|backup| backup.spec.manifest);
+        let parent_sequence = latest.and_then(Backup::sequence).filter(|_| !self.is_from_0_2);
         let mut backup = self.new_backup(repository, id, &origin)?;
         backup.spec.protected = protected;
-        backup.status.job = Some(BackupJob { host, operation, parent, full });
+        backup.status.job = Some(BackupJob { host, operation, parent, parent_sequence, full });
         let id = backup.meta.id;
         self.target_project = Some(origin.project);
         self.begin_operation(operation, OperationKind::CreateBackup, OperationSubject::Backup(id))?;
@@ -166,6 +170,11 @@ impl Transaction<'_> {
         if let Some(vm) = self.vm(request.origin.vm).filter(|vm| !vm.status.has_been_on(host)) {
             return Err(conflict!("cannot record a backup of {vm}: it has not been on this host"));
         }
+        if let BackupOutcome::Complete { stored, .. } = outcome
+            && !self.is_project_scope(stored.scope, &request.origin)
+        {
+            return Err(conflict!("cannot record a backup that another project's key encrypts"));
+        }
         let is_new = known.is_none() && !self.is_from_0_2;
         let backup = match known {
             Some(backup) => backup,
@@ -176,8 +185,8 @@ impl Transaction<'_> {
         let new_host = self.vm(vm).and_then(|vm| vm.status.host).filter(|it| *it != host);
         let new_host = new_host.filter(|it| !self.is_withheld_from(request.repository, *it));
         match (outcome, job.zip(new_host)) {
-            (BackupOutcome::Complete { metadata, statistics }, _) => {
-                self.complete_backup(id, metadata, statistics);
+            (BackupOutcome::Complete { metadata, statistics, stored }, _) => {
+                self.complete_backup(id, (metadata, *stored, host), statistics);
                 // A prune may have found and deleted the backup while its host was cut off.
                 if is_new && self.was_pruned_since(request.repository, metadata.taken_at) {
                     self.request_scan(request.repository);
@@ -230,7 +239,12 @@ impl Transaction<'_> {
         }
     }
 
-    fn complete_backup(&mut self, id: ObjectId, data: &BackupMetadata, cost: &BackupStatistics) {
+    fn complete_backup(
+        &mut self,
+        id: ObjectId,
+        (data, stored, host): (&BackupMetadata, StoredManifest, HostId),
+        cost: &BackupStatistics,
+    ) {
         if let Some(job) = self.backup(id).and_then(|backup| backup.status.job) {
             self.set_backup_job(id, None);
             self.end_operation(job.operation, OperationStatus::Done);
@@ -240,6 +254,7 @@ impl Transaction<'_> {
             (status.reported_in, status.known_since) = (Some(index), Some(now));
             if status.metadata.is_none() {
                 (status.metadata, status.error) = (Some(Arc::new(data.clone())), None);
+                (status.stored, status.author) = (stored, stored.digest.map(|_| host));
             }
             status.statistics = Some(cost.clone());
         });
@@ -382,7 +397,11 @@ impl Transaction<'_> {
         repository: ObjectId,
         manifest: ObjectId,
         metadata: &BackupMetadata,
+        (stored, author): (StoredManifest, ManifestAuthor),
     ) -> bool {
+        if !self.is_project_scope(stored.scope, &metadata.origin) {
+            return false;
+        }
         let entry = match self.backup_at(repository, manifest) {
             Some(known) if known.state() == BackupState::Failed => Ok(known.clone()),
             Some(_) => return true,
@@ -391,7 +410,16 @@ impl Transaction<'_> {
         };
         let Ok(mut backup) = entry else { return false };
         (backup.status.metadata, backup.status.error) = (Some(Arc::new(metadata.clone())), None);
-        backup.status.known_since = Some(self.clock);
+        (backup.status.known_since, backup.status.stored) = (Some(self.clock), stored);
+        if let ManifestAuthor::Host(signer) = author {
+            backup.status.author = Some(signer.host);
+        }
+        // A sync signs its copy anew.
+        let mut originals =
+            self.backups_of(metadata.origin.vm).filter(|it| it.spec.manifest == manifest);
+        backup.status.distrust = (self.distrust(&metadata.origin, stored.scope, author))
+            .or_else(|| originals.find_map(|it| it.status.distrust.clone()));
+        drop(originals);
         self.put(backup);
         true
     }

@@ -100,6 +100,12 @@ impl Transaction<'_> {
             RepositoryCommand::Finish { repository, operation, result } => {
                 self.finish_maintenance(*repository, *operation, result);
             }
+            RepositoryCommand::RotateKeys { site } => {
+                return self.rotate_keys_on_request(site.as_ref());
+            }
+            RepositoryCommand::LendKeys { host, site } => {
+                return self.record_key_loan(*host, *site);
+            }
             &RepositoryCommand::ExportKey { repository: id } => {
                 let text = format!("key of {} exported", self.resources.repositories.require(id)?);
                 self.modify::<RepositorySpec, _>(id, |_, status| status.key_exported = true);
@@ -238,9 +244,9 @@ impl Transaction<'_> {
 
     fn change_catalog(&mut self, repository: ObjectId, change: &CatalogChange) {
         match *change {
-            CatalogChange::Found { manifest, ref metadata, protected } => {
+            CatalogChange::Found { manifest, ref metadata, protected, stored, author } => {
                 // The task reports the backups that did not fit into the catalog.
-                self.import_backup(repository, manifest, metadata);
+                self.import_backup(repository, manifest, metadata, (stored, author));
                 // A reader may have marked its packs while the catalog lacked it.
                 self.suspect_damage(repository);
                 let imported = self.backup_at(repository, manifest).map(|it| it.meta.id);

@@ -562,6 +562,7 @@ fn restore_of(backup: &Backup, id: OperationId, purpose: RestorePurpose) -> Box<
         id,
         repository,
         manifest,
+        stored: backup.status.stored,
         disks,
         live: false,
         purpose,

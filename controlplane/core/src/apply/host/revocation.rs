@@ -27,6 +27,7 @@ impl Transaction<'_> {
             (status.revoked_at, status.exposed, status.key) = (Some(now), exposed, None);
         });
         self.resend_to_partners(id);
+        self.distrust_host(id);
         self.emit(EventKind::HostRevoked, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }

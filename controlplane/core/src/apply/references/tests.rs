@@ -119,7 +119,11 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
             let settings = decode(
                 json!({ "location": location, "host": "x", "site": "x", "projects": ["x"] }),
             );
-            put(state, RepositorySpec { settings, secrets: sealed, imported: true }, |_| {})
+            put(
+                state,
+                RepositorySpec { settings, secrets: sealed, imported: true, is_scoped: false },
+                |_| {},
+            )
         }
         K::Backup => {
             let origin = BackupOrigin {

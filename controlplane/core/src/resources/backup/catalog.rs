@@ -5,10 +5,12 @@ use std::sync::Arc;
 use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupState, BackupStatistics,
 };
+use novacron_protocol::backup::keys::StoredManifest;
 use novacron_protocol::backup::restore::BootTestResult;
+use novacron_protocol::encoding::tagged::is_default;
 use novacron_protocol::limits::BACKUPS_MAX;
 use novacron_protocol::version::Version;
-use novacron_protocol::{HostId, LogIndex, ObjectId, OperationId, Timestamp, VmId};
+use novacron_protocol::{HostId, LogIndex, Millis, ObjectId, OperationId, Timestamp, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -35,6 +37,14 @@ pub struct BackupStatus {
     pub job: Option<BackupJob>,
     /// Set once the backup is in the repository.
     pub metadata: Option<Arc<BackupMetadata>>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub stored: StoredManifest,
+    /// The host that has reported or signed the backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub author: Option<HostId>,
+    /// Why the backup may be forged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub distrust: Option<String>,
     /// `None` if a scan found the backup.
     pub statistics: Option<BackupStatistics>,
     /// The log entry that recorded the host's result. `None` if a scan found the backup.
@@ -60,6 +70,8 @@ pub struct BackupJob {
     pub operation: OperationId,
     /// The VM's latest manifest in the repository when the job started.
     pub parent: Option<ObjectId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent_sequence: Option<u64>,
     /// Whether to ignore the dirty bitmaps.
     pub full: bool,
 }
@@ -124,6 +136,16 @@ impl Backup {
     /// Like [`Self::time`], but never after the backup was known to exist.
     pub fn credible_time(&self) -> Timestamp {
         self.status.known_since.map_or(self.time(), |known| known.min(self.time()))
+    }
+
+    /// Whether the cluster has known of the backup for less than `age` at time `now`.
+    pub fn is_younger(&self, age: Millis, now: Timestamp) -> bool {
+        age > Millis(0) && self.status.known_since.is_some_and(|known| now < known + age)
+    }
+
+    /// Whether the cluster may choose the backup without a user's request.
+    pub fn is_dependable(&self) -> bool {
+        self.state() == BackupState::Complete && self.status.distrust.is_none()
     }
 
     /// See [`BackupMetadata::sequence`]. `None` for a backup without data.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use novacron_protocol::backup::keys::{HostKeys, KeyScope};
 use novacron_protocol::backup::repository::{
     MaintenanceTask, RepositoryAccess, RepositorySecrets, RepositorySettings,
 };
@@ -26,6 +27,9 @@ pub struct RepositorySpec {
     pub secrets: Sealed,
     /// Whether the user supplied the key of an existing repository.
     pub imported: bool,
+    /// Whether the repository cannot have backups of release 0.2.0, so that no host ever gets its key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_scoped: bool,
 }
 
 /// What the cluster knows about a repository.
@@ -93,10 +97,13 @@ impl Repository {
             secrets: RepositorySecrets::default(),
             sealed: Some(self.spec.secrets.clone()),
             is_in_site: false,
+            via_member: false,
+            keys: HostKeys::default(),
+            scope: KeyScope::default(),
         }
     }
 
-    /// Whether `host` may get the repository's key.
+    /// Whether `host` may get keys of the repository.
     pub fn serves(&self, host: &Host) -> bool {
         !host.is_witness()
             && self.spec.settings.site.as_ref().is_none_or(|site| host.is_in_site(site.as_str()))

@@ -45,7 +45,7 @@ pub(crate) fn cluster() -> Fixture {
         let location = RepositoryLocation::Directory { path: format!("/{text}") };
         let settings = RepositorySettings { default: n == 1, ..RepositorySettings::new(location) };
         let secrets = Sealed { key: 1, bytes: vec![1] };
-        let spec = RepositorySpec { settings, secrets, imported: false };
+        let spec = RepositorySpec { settings, secrets, imported: false, is_scoped: false };
         lab.apply(Command::create(Manifest::new(object(repository), name(text), spec))).unwrap();
     }
     lab.run_vm(1, "db", 1);
@@ -75,7 +75,7 @@ pub(super) fn scheduled(lab: &mut Fixture, repository: u128) -> DesiredBackup {
         is_volume: false,
     };
     let (manifest, repository) = (object(lab.now.into()), object(repository));
-    DesiredBackup { manifest, repository, origin, parent: None, full: false }
+    DesiredBackup { manifest, repository, origin, parent: None, parent_sequence: None, full: false }
 }
 
 pub(super) fn metadata(request: &DesiredBackup) -> BackupMetadata {
@@ -106,7 +106,7 @@ pub(crate) fn report(
     let parent = stored.max_by_key(|it| it.sequence());
     metadata.sequence = Some(BackupMetadata::sequence_after(parent, metadata.taken_at));
     let outcome = match is_ok {
-        true => BackupOutcome::Complete { metadata, statistics },
+        true => BackupOutcome::Complete { metadata, statistics, stored: Default::default() },
         false => BackupOutcome::Failed { reason: "no space".to_owned() },
     };
     let report = Box::new(BackupReport { request: request.clone(), outcome });
@@ -207,7 +207,7 @@ fn scheduled_backup_is_repeated_if_one_from_the_future_outranks_it() {
     // The VM's host does not know of that backup.
     let request = scheduled(&mut lab, LOCAL);
     let (metadata, statistics) = (Box::new(metadata(&request)), BackupStatistics::default());
-    let outcome = BackupOutcome::Complete { metadata, statistics };
+    let outcome = BackupOutcome::Complete { metadata, statistics, stored: Default::default() };
     let unaware = Box::new(BackupReport { request, outcome });
     lab.apply(BackupCommand::Record { host: host(1), report: unaware }).unwrap();
 
@@ -385,7 +385,13 @@ fn backup_that_a_scan_finds_keeps_its_protection_and_is_checked_for_damage() {
     let (mut lab, repository) = (cluster(), object(LOCAL));
     let request = scheduled(&mut lab, LOCAL);
     let (manifest, metadata) = (request.manifest, Box::new(metadata(&request)));
-    let changes = vec![CatalogChange::Found { manifest, metadata, protected: true }];
+    let changes = vec![CatalogChange::Found {
+        manifest,
+        metadata,
+        protected: true,
+        stored: Default::default(),
+        author: Default::default(),
+    }];
     lab.apply(RepositoryCommand::Record { repository, changes }).unwrap();
     assert!(lab.state.backup(manifest).unwrap().spec.protected);
     assert!(lab.state.repository(repository).unwrap().status.suspected_in.is_some());

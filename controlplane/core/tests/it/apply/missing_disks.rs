@@ -50,7 +50,11 @@ fn with_copies(copies: &[DiskSource]) -> Fixture {
         let mut metadata = Box::new(metadata(&request));
         metadata.disks = BOTH.iter().map(|disk| BackupDisk { name: name(disk), size }).collect();
         metadata.disk_ids = status(&lab).disk_ids.clone();
-        let outcome = BackupOutcome::Complete { metadata, statistics: BackupStatistics::default() };
+        let outcome = BackupOutcome::Complete {
+            metadata,
+            statistics: BackupStatistics::default(),
+            stored: Default::default(),
+        };
         let report = Box::new(BackupReport { request, outcome });
         lab.apply(BackupCommand::Record { host: host(1), report }).unwrap();
     }

@@ -215,7 +215,13 @@ fn restore_of_a_volume_into_a_shared_pool_waits_for_the_manager() {
         let mut request = scheduled(&mut lab, LOCAL);
         (request.origin.vm, request.origin.is_volume) = (vm(60), true);
         let (backup, metadata) = (request.manifest, Box::new(metadata(&request)));
-        let changes = vec![CatalogChange::Found { manifest: backup, metadata, protected: false }];
+        let changes = vec![CatalogChange::Found {
+            manifest: backup,
+            metadata,
+            protected: false,
+            stored: Default::default(),
+            author: Default::default(),
+        }];
         lab.apply(RepositoryCommand::Record { repository: object(LOCAL), changes }).unwrap();
 
         let mut new = new_vm(2, "logs");

@@ -23,8 +23,12 @@ fn create(lab: &mut Fixture, n: u128, site: &str) -> ApplyResult {
     let location = RepositoryLocation::Directory { path: "/mnt/nas".to_owned() };
     let settings =
         RepositorySettings { site: Some(name(site)), ..RepositorySettings::new(location) };
-    let spec =
-        RepositorySpec { settings, secrets: Sealed { key: 1, bytes: vec![1] }, imported: false };
+    let spec = RepositorySpec {
+        settings,
+        secrets: Sealed { key: 1, bytes: vec![1] },
+        imported: false,
+        is_scoped: false,
+    };
     lab.apply(Command::create(Manifest::new(object(n), name(&format!("r{n}")), spec)))
 }
 

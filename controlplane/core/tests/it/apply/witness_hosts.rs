@@ -66,7 +66,7 @@ fn witness_host_maintains_no_repository() {
             ..RepositorySettings::new(location)
         };
         let secrets = Sealed { key: 1, bytes: vec![1] };
-        let spec = RepositorySpec { settings, secrets, imported: false };
+        let spec = RepositorySpec { settings, secrets, imported: false, is_scoped: false };
         let created = lab.apply(Command::create(Manifest::new(nas, name("nas"), spec)));
         assert_eq!(created.is_ok(), is_accepted, "{created:?}");
     }

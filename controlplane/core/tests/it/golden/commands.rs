@@ -1,6 +1,7 @@
 //! A sample of each command.
 
 use novacron_controlplane_core::command::{SiteCommand, TrashCommand};
+use novacron_protocol::backup::keys::SiteTag;
 use novacron_protocol::storage::missing::DiskSource;
 
 use super::*;
@@ -311,6 +312,10 @@ samples!(commands: Command {
             operation: operation(4),
             result: Ok("done".to_owned().into()),
         }),
+    "repository-rotate-keys": Command::Repository(RepositoryCommand::RotateKeys { .. }) =>
+        Command::Repository(RepositoryCommand::RotateKeys { site: "shop".parse().ok() }),
+    "repository-lend-keys": Command::Repository(RepositoryCommand::LendKeys { .. }) =>
+        Command::Repository(RepositoryCommand::LendKeys { host: host(1), site: SiteTag::of("shop") }),
     "repository-export-key": Command::Repository(RepositoryCommand::ExportKey { .. }) =>
         Command::Repository(RepositoryCommand::ExportKey {
             repository: ObjectId::from_uuid(id(3)),

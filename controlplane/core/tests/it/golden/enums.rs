@@ -222,6 +222,7 @@ samples!(event_kinds: EventKind {
     "network.recovered": EventKind::NetworkRecovered => EventKind::NetworkRecovered,
     "vm.address-conflict": EventKind::VmAddressConflict => EventKind::VmAddressConflict,
     "repository.key-exported": EventKind::RepositoryKeyExported => EventKind::RepositoryKeyExported,
+    "repository.keys-rotated": EventKind::BackupKeysRotated => EventKind::BackupKeysRotated,
     "repository.maintenance-requested": EventKind::MaintenanceRequested => EventKind::MaintenanceRequested,
     "repository.maintenance-done": EventKind::MaintenanceDone => EventKind::MaintenanceDone,
     "repository.maintenance-failed": EventKind::MaintenanceFailed => EventKind::MaintenanceFailed,

@@ -50,6 +50,7 @@ impl ApiKind for BackupSpec {
             meta: view::meta(meta),
             state: backup.state(),
             error: status.error.clone(),
+            distrust: status.distrust.clone(),
             vm: spec.origin.vm,
             vm_name: vm.map_or(&spec.origin.vm_name, |vm| &vm.meta.name).clone(),
             vm_exists: vm.is_some()

@@ -137,17 +137,22 @@ async fn ask_host(
     let of_vm = of_vm.filter(|host| host.cloud().is_none());
     // A repository with a host belongs to that host's site, and its key must stay there.
     let others = state.own_hosts().filter(|host| named.is_none_or(|it| it.site() == host.site()));
-    let (host, session) = (named.into_iter().chain(of_vm).chain(others))
+    let scope = backup.status.stored.scope;
+    let mut hosts = Vec::from_iter(named.into_iter().chain(of_vm).chain(others));
+    // A host of another site would learn the key of this one.
+    hosts.sort_by_key(|host| state.unrecorded_loan(repository, host, scope).is_some());
+    let (host, session) = (hosts.into_iter())
         .filter(|host| repository.serves(host))
         .find_map(|host| Some((host, ctx.api.peers.session(Peer::Host(host.meta.id))?)))
         .ok_or_else(|| ApiError::new(ProblemCode::Unavailable, "no suitable host is connected"))?;
 
     let verb = if action == FileAction::Read { "download" } else { "list" };
     ctx.audit_reveal(backup, &format!("request to {verb} /{}", path.escape_debug())).await?;
-    let access = ctx.api.keyring.repository_access(repository).await?;
+    let access = ctx.api.keyring.access_for_host(repository, host.meta.id, Some(scope)).await?;
     let request = CallRequest::BackupFiles(Box::new(BackupFileRequest {
-        repository: access.for_site(host.site()),
+        repository: access,
         manifest: backup.spec.manifest,
+        digest: backup.status.stored.digest,
         disk: disk.name.clone(),
         query: FileQuery { path: rest.to_owned(), action },
     }));

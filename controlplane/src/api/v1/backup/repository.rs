@@ -6,6 +6,7 @@ use axum::http::StatusCode;
 use novacron_api::operation::OperationRef;
 use novacron_api::repository::{
     MaintenanceAccepted, MaintenanceView, PrunePreview, RepositoryKeyView, RepositoryView,
+    RotateBackupKeys,
 };
 use novacron_api::resource::{ResourceManifest, UpdatePlan};
 use novacron_archive::BackupKey;
@@ -50,7 +51,7 @@ pub(crate) fn group() -> RouteGroup {
         .with([crud::create_with::<RepositorySpec, _, _>(create, &example)])
         .with([crud::update_with::<RepositorySpec, RepositorySettings, _>(update)])
         .with([crud::delete::<RepositorySpec>()])
-        .with(routes![maintain, preview_prune])
+        .with(routes![maintain, preview_prune, rotate_keys])
         .with(routes![export_key].map(|route| route.needs(Verb::Reveal, AccessKind::Repositories)))
 }
 
@@ -161,6 +162,18 @@ async fn preview_prune(mut ctx: RequestContext) -> ApiResult {
     .await
 }
 
+/// Rotate the keys with which the hosts of a site, or of all sites, write backups.
+///
+/// This applies to all repositories. Existing backups stay restorable, and the exported key of a
+/// repository stays valid. The next backup of each VM sends all its data again.
+#[utoipa::path(post, path = "/api/v1/backup-keys/rotate",
+    request_body = RotateBackupKeys,
+    responses((status = 204, description = "The keys are rotated")))]
+async fn rotate_keys(ctx: RequestContext, Json(request): Json<RotateBackupKeys>) -> ApiResult {
+    let change = ctx.change(RepositoryCommand::RotateKeys { site: request.site }).await?;
+    Ok(ApiResponse::empty().after(&change.state))
+}
+
 /// Export a repository's encryption key.
 ///
 /// The key decrypts the backups of all projects. The access is recorded in the audit log.
@@ -194,6 +207,8 @@ async fn seal(
         check_unchanged("/spec/secrets/key", &stored.key, &key)?;
     }
     let imported = key.is_some() || old.is_some_and(|old| old.spec.imported);
+    let is_scoped =
+        old.map_or(!imported, |old| old.spec.is_scoped && old.spec.imported == imported);
     let secrets = RepositorySecrets {
         key: key.or(stored.key).or_else(|| Some(RepositoryKey::generate().to_hex())),
         access_key_id: given.access_key_id.or(stored.access_key_id),
@@ -208,7 +223,7 @@ async fn seal(
     let text = serde_json::to_string(&secrets).map_err(ApiError::internal)?;
     let old = old.map(|old| &old.spec.secrets);
     let secrets = keyring.seal_update(SealPurpose::Repository, old, &text).await?;
-    Ok(RepositorySpec { settings, secrets, imported })
+    Ok(RepositorySpec { settings, secrets, imported, is_scoped })
 }
 
 fn validate(settings: &RepositorySettings, secrets: &RepositorySecrets) -> Result<(), ApiError> {

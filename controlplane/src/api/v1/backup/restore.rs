@@ -11,12 +11,13 @@ use novacron_controlplane_core::constraints::missing_disks;
 use novacron_controlplane_core::resources::backup::catalog::{Backup, BackupSpec};
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::backup::catalog::{ROOT_DISK, USER_DATA_ATTACHMENT};
+use novacron_protocol::backup::keys::StoredManifest;
 use novacron_protocol::backup::restore::{BootTest, RestoreStart};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::network::security::SecurityGroupSpec;
 use novacron_protocol::vm::{Nic, VmSpec};
 use novacron_protocol::{Name, VmId};
-use novacron_repository::access::{self, OpenError};
+use novacron_repository::access::{self, OpenError, StoreClient};
 
 use crate::api::auth::site::beyond_site;
 use crate::api::find;
@@ -66,18 +67,21 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
     };
     let (backup, start, operation) = (source.meta.id, request.start, ctx.new_operation());
     check_bounds("/to", &request.to)?;
+    let distrust =
+        source.status.distrust.as_ref().map(|why| format!("{source} may be forged: {why}"));
     match request.to {
         RestoreDestination::InPlace { disks } => {
             let seen = state.vm(source.spec.origin.vm).and_then(|vm| vm.status.seen.as_ref());
             let warning = "the VM's snapshots move to the trash together with the replaced disks";
-            let warnings =
-                Vec::from_iter(seen.filter(|it| it.has_snapshots).map(|_| warning.to_owned()));
+            let warning = seen.filter(|it| it.has_snapshots).map(|_| warning.to_owned());
+            let warnings = Vec::from_iter(distrust.into_iter().chain(warning));
             let command = VmCommand::RestoreInPlace { backup, disks, start, operation };
             accepted_with(&ctx.change(command).await?, warnings)
         }
         RestoreDestination::NewVm { name, host, keep_identity, keep_labels, networks, .. } => {
             let host = find::host_id(&state, host.as_ref().map(Name::as_str))?;
             let (mut spec, mut warnings) = state.restored_spec(source, ctx.project())?;
+            warnings.extend(distrust);
             if let Some(networks) = networks {
                 connect_to(&mut spec, networks);
             }
@@ -213,9 +217,10 @@ async fn restore_identity(
     let BackupSpec { repository: id, manifest, .. } = backup.spec;
     let stored = state.repository(id).ok_or_else(|| find::missing("repository", id))?;
     let access = ctx.api.keyring.repository_access(stored).await?;
+    let StoredManifest { scope, digest } = backup.status.stored;
     let read = run_blocking(move || -> Result<Option<Vec<u8>>, OpenError> {
-        let repository = access::open(&access, None)?;
-        let manifest = repository.manifest(&manifest.to_string())?;
+        let repository = access::open(&access.in_scope(scope), &StoreClient::default())?;
+        let manifest = repository.pinned_manifest(&manifest.to_string(), digest)?;
         let saved = manifest.attachments.iter().find(|it| it.name == USER_DATA_ATTACHMENT);
         Ok(saved.map(|it| repository.attachment(&manifest, &it.name)).transpose()?)
     });

@@ -21,7 +21,8 @@ use crate::api::v1::view;
 /// Lock a host out at once, and list the resources exposed to it.
 ///
 /// The members and the hosts that work with it close its sessions and refuse all its certificates.
-/// Its HA VMs fail over as in a network partition. It keeps its other VMs, and can rejoin with a new
+/// Its site's backup keys are rotated. Its HA VMs fail over as in a network partition.
+/// It keeps its other VMs, and can rejoin with a new
 /// token. Repeating the request returns the list again.
 #[utoipa::path(post, path = "/api/v1/hosts/{host}/revoke",
     responses((status = 200, description = "The host and its exposed resources", body = HostRevocation)))]
@@ -46,7 +47,7 @@ fn describe(state: &State, id: ResourceId) -> Option<ExposedObject> {
         ResourceId::Repository(id) => advise::<RepositorySpec>(
             state,
             id,
-            "the host may have its key: change the credentials of its storage, and make further backups in a new repository",
+            "change the credentials of its storage if the host had direct access; sync backups of release 0.2.0 to a new repository",
         ),
         ResourceId::Pool(id) => advise::<StoragePoolSpec>(
             state,

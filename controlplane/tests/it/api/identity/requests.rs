@@ -107,7 +107,7 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/images" | "/images/{image}" => manifest(json!({ "manifest": targets.image })),
         "/images/{image}/replicate" => json!({ "to_cluster": "sample" }),
         "/image-imports/pull" => json!({ "name": "pulled", "source": "sample" }),
-        "/cluster/recovery/accept" => json!({}),
+        "/cluster/recovery/accept" | "/backup-keys/rotate" => json!({}),
         "/cluster/recovery/key" => {
             json!({ "public_key": novacron_archive::BackupKey::generate().1 })
         }

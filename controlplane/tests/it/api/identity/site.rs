@@ -279,8 +279,19 @@ fn complete_backup(member: &TestMember, accepted: &Value, disks: &[&str]) -> Str
         consistency: BackupConsistency::Crash,
     });
     let (manifest, repository, origin) = (spec.manifest, spec.repository, spec.origin.clone());
-    let request = DesiredBackup { manifest, repository, origin, parent: None, full: false };
-    let outcome = BackupOutcome::Complete { metadata, statistics: BackupStatistics::default() };
+    let request = DesiredBackup {
+        manifest,
+        repository,
+        origin,
+        parent: None,
+        parent_sequence: None,
+        full: false,
+    };
+    let outcome = BackupOutcome::Complete {
+        metadata,
+        statistics: BackupStatistics::default(),
+        stored: Default::default(),
+    };
     let report = Box::new(BackupReport { request, outcome });
     member.propose(BackupCommand::Record { host, report }.into());
     format!("/backups/{id}")

@@ -15,7 +15,7 @@ import {
   toast,
 } from "~/ui";
 import { BackupTabs } from "../BackupTabs";
-import { paramsOf, RepositoryStatus, ResultsDialog, SyncDialog, startTask } from "./maintenance";
+import { paramsOf, RepositoryStatus, ResultsDialog, RotateKeysDialog, SyncDialog, startTask } from "./maintenance";
 import { PERIODS, type Repository, RepositoryDialog } from "./RepositoryDialog";
 
 const showError = (error: unknown) => toast(errorText(error), "danger");
@@ -92,7 +92,10 @@ export default function RepositoriesPage() {
     <Page
       title="Backups"
       tabs={<BackupTabs />}
-      actions={
+      actions={<>
+        <Button needs={["write", "repositories"]} onClick={() => open(<RotateKeysDialog onClose={close} />)}>
+          Rotate keys
+        </Button>
         <Button
           variant="primary"
           icon={Plus}
@@ -100,7 +103,7 @@ export default function RepositoriesPage() {
           onClick={() => open(<RepositoryDialog onClose={close} />)}
         >
           Create repository
-        </Button>
+        </Button></>
       }
     >
       {unsaved.length > 0 && (

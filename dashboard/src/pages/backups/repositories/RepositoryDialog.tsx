@@ -24,7 +24,7 @@ function LocationFields({
       <TextField
         label="Path"
         name="/spec/location/path"
-        hint="The same directory on all hosts and members, such as an NFS mount"
+        hint="The same directory on all members, such as an NFS mount"
         required
         value={value.path}
         onChange={(path) => onChange({ ...value, path })}
@@ -129,6 +129,20 @@ export function RepositoryDialog({ old, onClose }: { old?: Repository; onClose: 
           onChange={(count) => bind("retention").onChange({ ...retention, [period]: count || 0 })}
         />
       ))}
+      <NumberField
+        label="Minimum age (hours)"
+        name="/spec/min_age_hours"
+        placeholder="24"
+        hint="Younger backups are not pruned, and displace no older ones"
+        min={0}
+        value={spec.min_age_hours ?? Number.NaN}
+        onChange={(age) => setSpec({ ...spec, min_age_hours: Number.isNaN(age) ? null : age })}
+      />
+      <CheckboxField
+        label="Direct access: hosts need no member, but can delete backups"
+        {...bind("direct")}
+        value={spec.direct ?? false}
+      />
       <NumberField
         label="Verify every (days)"
         name="/spec/verify_days"

@@ -3,7 +3,7 @@
 import { useState } from "react";
 import { api, type Schema, unwrap } from "~/api";
 import { sentenceCase } from "~/lib/format";
-import { Badge, Button, Dialog, FormDialog, Properties, SelectField, Time } from "~/ui";
+import { Badge, Button, Dialog, FormDialog, Properties, SelectField, TextField, Time } from "~/ui";
 import type { Repository } from "./RepositoryDialog";
 
 interface Props {
@@ -58,6 +58,24 @@ export function SyncDialog({ repository, others, onClose }: Props & { others: st
       onClose={onClose}
     >
       <SelectField label="Copy to" name="/to" options={others} value={to} onChange={setTo} />
+    </FormDialog>
+  );
+}
+
+/** Gives the hosts of one site, or of all sites, new keys for their backups. */
+export function RotateKeysDialog({ onClose }: { onClose: () => void }) {
+  const [site, setSite] = useState("");
+  const rotate = () => unwrap(api.POST("/api/v1/backup-keys/rotate", { body: { site: site || null } }));
+  return (
+    <FormDialog title="Rotate backup keys" submitLabel="Rotate" onSubmit={rotate} onClose={onClose}>
+      <TextField
+        label="Site"
+        name="/site"
+        placeholder="All sites"
+        hint="The next backup of each VM sends all its data again. Existing backups stay restorable."
+        value={site}
+        onChange={setSite}
+      />
     </FormDialog>
   );
 }

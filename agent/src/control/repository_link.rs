@@ -1,0 +1,100 @@
+//! Reaches backup repositories through the members.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use novacron_protocol::backup::keys::{DerivedKey, KeyScope};
+use novacron_protocol::backup::objects::{ObjectRequest, RELAYED_OBJECT_BYTES_MAX};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::{MemberId, ObjectId};
+use novacron_repository::access::MemberLink;
+use novacron_repository::store::StoreError;
+use novacron_transport::{Links, Session};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+/// Time for one pack at about 20 kbit/s. A lost session ends a call much sooner.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Carries the blocking calls of backup and restore threads over the agent's sessions.
+#[derive(Debug)]
+pub(crate) struct RepositoryLink {
+    runtime: Handle,
+    links: OnceLock<Weak<Links>>,
+    /// The member that answered last. Members on NFS may not see each other's latest writes.
+    preferred: Mutex<Option<MemberId>>,
+}
+
+impl RepositoryLink {
+    /// Creates a link that has no sessions until [`Self::connect`] is called.
+    pub(crate) fn new() -> Self {
+        Self { runtime: Handle::current(), links: OnceLock::new(), preferred: Mutex::default() }
+    }
+
+    pub(crate) fn connect(&self, links: &Arc<Links>) {
+        self.links.get_or_init(|| Arc::downgrade(links));
+    }
+
+    /// Asks the connected members in turn, until one can use the repository.
+    fn call(
+        &self,
+        request: &CallRequest,
+        body: &[u8],
+    ) -> Result<(CallResponse, Vec<u8>), StoreError> {
+        let links = self.links.get().and_then(Weak::upgrade);
+        let (mut sessions, preferred) =
+            (links.map(|it| it.sessions()).unwrap_or_default(), *self.preferred.lock());
+        sessions.sort_by_key(|(member, _)| Some(*member) != preferred);
+        let mut errors = Vec::new();
+        for (member, session) in sessions {
+            match self.runtime.block_on(Box::pin(call_one(&session, request, body))) {
+                Err(error @ (StoreError::Unavailable(_) | StoreError::Other(_))) => {
+                    errors.push(error)
+                }
+                result => {
+                    *self.preferred.lock() = Some(member);
+                    return result;
+                }
+            }
+        }
+        // An outage of one member may hide the only one that works, so it decides about a retry.
+        let error = errors.into_iter().max_by_key(|it| matches!(it, StoreError::Unavailable(_)));
+        Err(error.unwrap_or_else(|| StoreError::Unavailable("no member is connected".to_owned())))
+    }
+}
+
+async fn call_one(
+    session: &Session,
+    request: &CallRequest,
+    body: &[u8],
+) -> Result<(CallResponse, Vec<u8>), StoreError> {
+    let lost = |error: &dyn ToString| StoreError::Unavailable(error.to_string());
+    let called = session.call_with_body(TrafficClass::Bulk, request, body, TIMEOUT).await;
+    match called.map_err(|error| lost(&error))? {
+        (
+            CallResponse::Rejected(CallRejection::Rejected(why) | CallRejection::Forbidden(why)),
+            _,
+        ) => Err(StoreError::Denied(why)),
+        (CallResponse::Rejected(rejection), _) => Err(lost(&rejection)),
+        (CallResponse::RepositoryObject(Err(error)), _) => Err(error),
+        (CallResponse::RepositoryObject(Ok(len)), mut body) => {
+            let bytes = body.read_exactly(len.min(RELAYED_OBJECT_BYTES_MAX) as usize).await;
+            Ok((CallResponse::Done, bytes.map_err(|error| lost(&error))?.into()))
+        }
+        (response, _) => Ok((response, Vec::new())),
+    }
+}
+
+impl MemberLink for RepositoryLink {
+    fn access(&self, request: ObjectRequest, body: &[u8]) -> Result<Vec<u8>, StoreError> {
+        Ok(self.call(&CallRequest::RepositoryObject(Box::new(request)), body)?.1)
+    }
+
+    fn key(&self, repository: ObjectId, scope: KeyScope) -> Result<DerivedKey, StoreError> {
+        match self.call(&CallRequest::RepositoryKey { repository, scope }, &[])?.0 {
+            CallResponse::RepositoryKey(key) => Ok(key),
+            _ => Err(StoreError::Other("unexpected response from a member".to_owned())),
+        }
+    }
+}
