@@ -241,7 +241,7 @@ crate::bounds! {
         description: line(0, limits::TEXT_LEN_MAX),
         requests_per_second: between(1, limits::PROJECT_RATE_MAX),
     } nested [quota];
-    Quota { vms: between(0, limits::QUOTA_COUNT_MAX), vcpus: between(0, limits::QUOTA_COUNT_MAX) };
+    Quota { vms: between(0, limits::QUOTA_COUNT_MAX), vcpus: between(0, limits::QUOTA_COUNT_MAX), objects: between(0, limits::QUOTA_COUNT_MAX) };
     PermissionRule { verbs: between(1, limits::ROLE_RULES_MAX), kinds: between(1, 64) };
 
     SeriesQuery {

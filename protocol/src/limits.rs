@@ -192,6 +192,8 @@ pub const DISKS_MAX: usize = 16;
 /// Maximum number of volumes (disks not attached to a VM) on a host. At the limit, a user cannot
 /// detach a disk or keep the disks of a deleted VM, because both create volumes.
 pub const VOLUMES_PER_HOST_MAX: usize = 256;
+/// Maximum number of one host's volumes that a project with a quota can have.
+pub const VOLUMES_PER_HOST_AND_PROJECT_MAX: usize = VOLUMES_PER_HOST_MAX / 4;
 /// Encoded size of the trash that one host lists. Newer entries appear when older ones are gone.
 pub const TRASH_LISTING_BYTES_MAX: usize = 64 << 10;
 /// Trash entries that a host is told to purge at a time.

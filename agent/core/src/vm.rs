@@ -108,7 +108,7 @@ pub struct VmReconciler {
     /// The revision of the VM's desired state that the running task is applying to the libvirt
     /// domain.
     defining: Generation,
-    has_snapshots: bool,
+    snapshots: u32,
     shutoff_reason: ShutoffReason,
     /// Whether the domain is paused only because its start has outlasted the start task's timeout.
     is_starting_up: bool,
@@ -188,7 +188,7 @@ impl VmReconciler {
             drift: DriftTracker::default(),
             role_changed: false,
             defining: Generation(0),
-            has_snapshots: false,
+            snapshots: 0,
             shutoff_reason: ShutoffReason::Unknown,
             is_starting_up: false,
             is_checking_drift: false,
@@ -279,7 +279,7 @@ impl VmReconciler {
 
     /// Records whether the polled domain has snapshots, and why it last stopped.
     pub fn handle_domain_details(&mut self, domain: Option<&DomainInfo>) {
-        self.has_snapshots = domain.is_some_and(|domain| domain.has_snapshots);
+        self.snapshots = domain.map_or(0, |domain| domain.snapshots);
         self.shutoff_reason = domain.map(|domain| domain.shutoff_reason).unwrap_or_default();
     }
 

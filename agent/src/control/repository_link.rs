@@ -50,7 +50,7 @@ impl RepositoryLink {
         for (member, session) in sessions {
             match self.runtime.block_on(Box::pin(call_one(&session, request, body))) {
                 Err(error @ (StoreError::Unavailable(_) | StoreError::Other(_))) => {
-                    errors.push(error)
+                    errors.push(error);
                 }
                 result => {
                     *self.preferred.lock() = Some(member);

@@ -256,14 +256,14 @@ impl Hypervisor for Libvirt {
     fn domains(&self) -> HypervisorResult<Vec<DomainInfo>> {
         self.call(|connection| {
             let records = connection.states()?;
-            let with_snapshots = connection.with_snapshots()?;
+            let counts = connection.snapshot_counts()?;
             let domain = |record: &StatsRecord| {
-                let (domain, has_snapshots) =
-                    (record.domain(), with_snapshots.contains(&record.id));
+                let (domain, snapshots) =
+                    (record.domain(), counts.get(&record.id).copied().unwrap_or_default());
                 let is_copied =
                     domain.state == DomainState::Paused && self.copy_pauses.contains(record.id);
                 let state = if is_copied { DomainState::On } else { domain.state };
-                DomainInfo { state, has_snapshots, ..domain }
+                DomainInfo { state, snapshots, ..domain }
             };
             Ok(records.iter().map(domain).collect())
         })

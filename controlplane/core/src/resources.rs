@@ -138,7 +138,7 @@ macro_rules! define_kinds {
 
             /// Returns the kinds of which `project` owns at least one resource.
             pub(crate) fn kinds_in(&self, project: &Name) -> Vec<ResourceKind> {
-                let kinds = [$(self.$field.has_any_in(project).then_some(ResourceKind::$kind),)*];
+                let kinds = [$(self.$field.owned_by(project).next().map(|_| ResourceKind::$kind),)*];
                 kinds.into_iter().flatten().collect()
             }
         }

@@ -21,6 +21,7 @@ mod policy;
 mod pool;
 mod power;
 mod project;
+pub(crate) mod quota;
 mod recovery;
 pub mod references;
 mod repository;

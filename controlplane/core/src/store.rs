@@ -108,9 +108,10 @@ impl<S: Spec> Store<S> {
             .find(|object| object.meta.project.as_str() == project)
     }
 
-    /// Whether `project` owns any of the objects.
-    pub(crate) fn has_any_in(&self, project: &Name) -> bool {
-        S::IN_PROJECT && self.iter().any(|object| S::project(object) == Some(project))
+    /// The objects that `project` owns.
+    pub(crate) fn owned_by(&self, project: &Name) -> impl Iterator<Item = &Object<S>> {
+        let all = self.iter().take_while(|_| S::IN_PROJECT);
+        all.filter(move |object| S::project(object) == Some(project))
     }
 
     /// All objects, in id order.

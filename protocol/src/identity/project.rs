@@ -1,7 +1,10 @@
 //! Projects, which own VMs, images, volumes and secrets, and their quotas.
 
 use serde::{Deserialize, Serialize};
+use std::iter::Sum;
+use std::ops::Add;
 
+use crate::encoding::tagged::is_default;
 use crate::{ByteCount, Name};
 
 /// Name of the project that always exists, and that requests use unless they name another.
@@ -32,6 +35,16 @@ pub struct Quota {
     pub vcpus: Option<u32>,
     pub memory: Option<ByteCount>,
     pub disk: Option<ByteCount>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backups: Option<ByteCount>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub objects: Option<u32>,
+}
+
+impl Quota {
+    pub const fn limits_volumes(&self) -> bool {
+        self.disk.is_some() || self.objects.is_some()
+    }
 }
 
 /// The resources that count towards a project's quota. Stopped and pending VMs count too.
@@ -42,6 +55,42 @@ pub struct QuotaUsage {
     pub vcpus: u32,
     /// Memory of all VMs, including memory that can be added while they run.
     pub memory: ByteCount,
-    /// Virtual size of all VM disks and volumes.
+    /// Virtual size of all VM disks, replicas and volumes, the most that all snapshots can occupy,
+    /// and the size of all images and of the trash.
     pub disk: ByteCount,
+    /// Virtual size of the disks in all backups, including those in the trash.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backups: ByteCount,
+    /// Number of volumes, snapshots, images, backups, trash entries, secrets, security groups,
+    /// schedules, instance groups and recovery plans.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub objects: u32,
+}
+
+impl QuotaUsage {
+    /// The usage of one object that occupies `disk`.
+    pub fn object(disk: ByteCount) -> Self {
+        Self { disk, objects: 1, ..Self::default() }
+    }
+}
+
+impl Add for QuotaUsage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            vms: self.vms.saturating_add(other.vms),
+            vcpus: self.vcpus.saturating_add(other.vcpus),
+            memory: self.memory + other.memory,
+            disk: self.disk + other.disk,
+            backups: self.backups + other.backups,
+            objects: self.objects.saturating_add(other.objects),
+        }
+    }
+}
+
+impl Sum for QuotaUsage {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), Add::add)
+    }
 }

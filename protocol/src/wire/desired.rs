@@ -293,6 +293,9 @@ pub struct ObservedVm {
     /// The disks for whose lack the VM is `Failed`: `root`, and at most `DISKS_MAX` data disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_disks: Vec<Name>,
+    /// Number of snapshots. Release 0.2.0 reported only `has_snapshots`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshots: u32,
 }
 
 impl ObservedVm {
@@ -316,6 +319,7 @@ impl ObservedVm {
             defined: revision,
             migration_outcome: None,
             has_snapshots: false,
+            snapshots: 0,
             forced_off: false,
             addresses: Vec::new(),
             restore: None,

@@ -236,6 +236,7 @@ fn observed() -> impl Strategy<Value = ObservedVm> {
             action_failure,
             defined,
             has_snapshots,
+            snapshots: u32::from(has_snapshots),
             forced_off: !has_snapshots,
             missing_disks: Vec::new(),
             disk_move: None,

@@ -4,5 +4,6 @@ mod cli_login;
 mod host_authority;
 mod login;
 mod pki;
+mod quotas;
 mod secret;
 mod support_bundle;

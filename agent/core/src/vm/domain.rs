@@ -9,13 +9,13 @@ pub struct DomainInfo {
     pub state: DomainState,
     /// Why the domain stopped; meaningful only if it is off.
     pub shutoff_reason: ShutoffReason,
-    pub has_snapshots: bool,
+    pub snapshots: u32,
 }
 
 impl DomainInfo {
     /// Creates a domain entry without snapshots.
     pub const fn new(id: VmId, state: DomainState) -> Self {
-        Self { id, state, shutoff_reason: ShutoffReason::Unknown, has_snapshots: false }
+        Self { id, state, shutoff_reason: ShutoffReason::Unknown, snapshots: 0 }
     }
 }
 

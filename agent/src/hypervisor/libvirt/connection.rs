@@ -5,7 +5,7 @@
 
 #![allow(unsafe_code)]
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ffi::{c_char, c_int, c_void};
 use std::mem::transmute;
 use std::sync::{Once, OnceLock};
@@ -120,10 +120,13 @@ impl Connection {
     }
 
     /// All domains that have snapshots, in one call.
-    pub(super) fn with_snapshots(&self) -> CallResult<BTreeSet<VmId>> {
+    pub(super) fn snapshot_counts(&self) -> CallResult<BTreeMap<VmId, u32>> {
         let found = self.connect.list_all_domains(sys::VIR_CONNECT_LIST_DOMAINS_HAS_SNAPSHOT)?;
-        let id = |domain: Domain| Ok(VmId::from_uuid(domain.uuid()?));
-        found.into_iter().map(id).collect()
+        // A domain can be undefined between the two calls.
+        let count = |domain: Domain| {
+            Ok((VmId::from_uuid(domain.uuid()?), domain.num_snapshots(0).unwrap_or(1)))
+        };
+        found.into_iter().map(count).collect()
     }
 
     /// Returns the counters of all active domains, without waiting for busy ones.

@@ -70,7 +70,7 @@ fn domain_reports_whether_it_has_snapshots() {
         let domains = hypervisor.domains().unwrap();
         domains
             .iter()
-            .filter(|domain| domain.has_snapshots)
+            .filter(|domain| domain.snapshots == 1)
             .map(|domain| domain.id)
             .collect::<Vec<_>>()
     };

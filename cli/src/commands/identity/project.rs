@@ -66,9 +66,15 @@ pub(crate) struct ProjectSettings {
     /// Limit the memory of all VMs
     #[arg(long, value_name = "SIZE|none")]
     memory: Option<OptionalLimit<ByteCount>>,
-    /// Limit the size of all disks and volumes
+    /// Limit the size of all disks, replicas, volumes, snapshots, images and the trash
     #[arg(long, value_name = "SIZE|none")]
     disk: Option<OptionalLimit<ByteCount>>,
+    /// Limit the size of the disks in all backups
+    #[arg(long, value_name = "SIZE|none")]
+    backups: Option<OptionalLimit<ByteCount>>,
+    /// Limit the number of volumes, snapshots, images, backups, secrets and other objects
+    #[arg(long, value_name = "COUNT|none")]
+    objects: Option<OptionalLimit<u32>>,
     /// Override the members' rate limit for API requests in this project
     #[arg(long, value_name = "COUNT|none")]
     requests_per_second: Option<OptionalLimit<u32>>,
@@ -93,6 +99,8 @@ impl ProjectSettings {
         spec.quota.vcpus = self.vcpus.map_or(spec.quota.vcpus, |limit| limit.0);
         spec.quota.memory = self.memory.map_or(spec.quota.memory, |limit| limit.0);
         spec.quota.disk = self.disk.map_or(spec.quota.disk, |limit| limit.0);
+        spec.quota.backups = self.backups.map_or(spec.quota.backups, |limit| limit.0);
+        spec.quota.objects = self.objects.map_or(spec.quota.objects, |limit| limit.0);
         spec.requests_per_second =
             self.requests_per_second.map_or(spec.requests_per_second, |limit| limit.0);
         spec
@@ -128,6 +136,8 @@ fn quota_warnings(ProjectView { spec, usage, .. }: &ProjectView) -> Vec<String> 
         quota_warning("vCPU", usage.vcpus, spec.quota.vcpus),
         quota_warning("memory", usage.memory, spec.quota.memory),
         quota_warning("disk", usage.disk, spec.quota.disk),
+        quota_warning("backup", usage.backups, spec.quota.backups),
+        quota_warning("object", usage.objects, spec.quota.objects),
     ];
     warnings.into_iter().flatten().collect()
 }
@@ -166,6 +176,8 @@ fn show(invocation: &Invocation, ProjectView { meta, spec, usage }: &ProjectView
         .push("vcpus", used(usage.vcpus, spec.quota.vcpus))
         .push("memory", used(usage.memory, spec.quota.memory))
         .push("disk", used(usage.disk, spec.quota.disk))
+        .push("backups", used(usage.backups, spec.quota.backups))
+        .push("objects", used(usage.objects, spec.quota.objects))
         .push("requests per second", Cell::or_dash(spec.requests_per_second));
     invocation.output.fields(&fields)
 }

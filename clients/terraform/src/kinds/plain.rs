@@ -27,6 +27,8 @@ const QUOTA: &[Field] = &[
     optional("vcpus", Number),
     optional("memory", Size(1)),
     optional("disk", Size(1)),
+    optional("backups", Size(1)),
+    optional("objects", Number),
 ];
 
 pub const NETWORK: Kind = Kind {

@@ -6,4 +6,5 @@ mod audit;
 mod login;
 mod pki;
 mod project;
+mod quota;
 mod secret;

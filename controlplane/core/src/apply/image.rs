@@ -1,6 +1,7 @@
 //! Applies image commands. Raft replicates only image metadata; each control-plane member keeps the
 //! image data in its blob store.
 
+use novacron_protocol::identity::project::QuotaUsage;
 use novacron_protocol::{ImageId, Labels, MemberId, VmId};
 
 use crate::apply::lifecycle::Lifecycle;
@@ -63,7 +64,14 @@ impl Transaction<'_> {
             Some(image) if is_name_free => {
                 return Err(conflict!("the same content is already imported as {image}"));
             }
-            _ => self.resources.images.check_new(&manifest)?,
+            _ => {
+                self.resources.images.check_new(&manifest)?;
+                self.check_room_for(
+                    &manifest.project,
+                    QuotaUsage::object(new.size),
+                    &format_args!("image {}", new.name),
+                )?;
+            }
         }
         self.begin_operation(operation, OperationKind::ImportImage, OperationSubject::Image(id))?;
         if self.image(id).is_none() {

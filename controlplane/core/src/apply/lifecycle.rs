@@ -1,9 +1,12 @@
 //! The generic commands: create, update and delete for any kind of resource.
 
+use novacron_protocol::ByteCount;
 use novacron_protocol::LogIndex;
+use novacron_protocol::identity::project::QuotaUsage;
 
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceKind;
 use crate::resources::event::EventKind;
 use crate::resources::{AnyManifest, Kind, ResourceId, registry};
 use crate::store::{Manifest, Metadata, Object};
@@ -77,7 +80,15 @@ impl Transaction<'_> {
     }
 
     fn run_create<S: Lifecycle>(&mut self, new: &Manifest<S>) -> ApplyResult {
+        use ResourceKind::{InstanceGroup, RecoveryPlan, Schedule, Secret, SecurityGroup};
         check_supported::<S>()?;
+        if matches!(S::KIND, Secret | SecurityGroup | Schedule | InstanceGroup | RecoveryPlan) {
+            self.check_room_for(
+                &new.project,
+                QuotaUsage::object(ByteCount::ZERO),
+                &format_args!("{} {}", S::NOUN, new.name),
+            )?;
+        }
         S::create(self, new)
     }
 

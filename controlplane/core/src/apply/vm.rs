@@ -35,6 +35,7 @@ use crate::resources::vm::admission::{self, Admission, VmActivity, VmRequest};
 use crate::resources::vm::replica::ReplicaSet;
 use crate::resources::vm::{StoredVmStatus, Vm, vm_manifest};
 use crate::resources::{ResourceId, ResourceKind};
+use crate::state::quota::snapshot_usage;
 
 /// A VM's boot image and CD images.
 type BootMedia = (Option<ImageBoot>, Vec<ImageBoot>);
@@ -175,6 +176,13 @@ impl Transaction<'_> {
         }
         if matches!(action, VmAction::TakeSnapshot(_)) && !vm.has_disks() {
             return Err(conflict!("cannot snapshot {vm}: it has no disk"));
+        }
+        if matches!(action, VmAction::TakeSnapshot(_)) {
+            self.check_room_for(
+                &vm.meta.project,
+                snapshot_usage(vm, 1),
+                &format_args!("a snapshot of {vm}"),
+            )?;
         }
         if *action == VmAction::Start && vm.is_released() {
             self.check_room_to_restart(vm)?;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use novacron_protocol::backup::restore::{DesiredRestore, ObservedRestore, RestorePurpose};
 use novacron_protocol::encoding::tagged;
+use novacron_protocol::encoding::tagged::is_default;
 use novacron_protocol::federation::recovery::OwnershipClaim;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::unless_default;
@@ -456,6 +457,8 @@ pub struct VmReport {
     pub action_failure: String,
     pub defined: Generation,
     pub has_snapshots: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshots: u32,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -478,6 +481,7 @@ impl VmReport {
             action_failure,
             defined,
             has_snapshots,
+            snapshots: report.snapshots,
             addresses: report.addresses.clone(),
             restore: report.restore.clone(),
             missing_disks: report.missing_disks.clone(),

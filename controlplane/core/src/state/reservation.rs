@@ -20,14 +20,10 @@ impl State {
         self.resources.reservations.with_keys(keys)
     }
 
-    /// Adds the quota that the reservations of `project` hold to `usage`.
-    pub(crate) fn with_reservations(&self, project: &Name, usage: QuotaUsage) -> QuotaUsage {
-        let held = self.reservations_with(ReservationKey::Project(project.clone()));
-        held.map(|it| it.spec.quota).fold(usage, |sum, held| QuotaUsage {
-            vms: sum.vms + held.vms,
-            vcpus: sum.vcpus.saturating_add(held.vcpus),
-            memory: sum.memory + held.memory,
-            disk: sum.disk + held.disk,
-        })
+    /// Sums the quota that the reservations of `project` hold.
+    pub(crate) fn reserved_quota(&self, project: &Name) -> QuotaUsage {
+        self.reservations_with(ReservationKey::Project(project.clone()))
+            .map(|it| it.spec.quota)
+            .sum()
     }
 }

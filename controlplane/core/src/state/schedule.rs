@@ -169,8 +169,17 @@ impl State {
         self.permissions_of(author.user, &groups, &author.scope, scope).contains(verb, kind)
     }
 
-    /// Checks that the author of `schedule` may perform its action, and finds its repository.
+    /// Checks that the author of `schedule` may perform its action within the project's quota, and finds its repository.
     pub(crate) fn review_of(&self, schedule: &Schedule) -> ScheduleReview {
+        let review = self.review_without_quota(schedule);
+        ScheduleReview {
+            problem: review.problem.or_else(|| self.schedule_excess(schedule)),
+            ..review
+        }
+    }
+
+    /// The review of release 0.2.0.
+    pub(crate) fn review_without_quota(&self, schedule: &Schedule) -> ScheduleReview {
         let (author, action) = (&schedule.spec.author, &schedule.spec.settings.action);
         let project = &schedule.meta.project;
         let mut needed = action.permissions().iter().chain(&[(Verb::Write, AccessKind::Schedules)]);

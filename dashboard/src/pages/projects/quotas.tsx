@@ -10,6 +10,8 @@ export const QUOTAS = [
   { key: "vcpus", label: "vCPUs", format: formatNumber, Input: NumberField },
   { key: "memory", label: "Memory", format: formatBytes, Input: SizeField },
   { key: "disk", label: "Disk", format: formatBytes, Input: SizeField },
+  { key: "backups", label: "Backups", format: formatBytes, Input: SizeField },
+  { key: "objects", label: "Objects", format: formatNumber, Input: NumberField },
 ] as const;
 
 /** Shows a project's use of one resource, against its limit if it has one. */
@@ -20,7 +22,7 @@ export function QuotaMeter({
   project: Schema<"ProjectView">;
   quota: (typeof QUOTAS)[number];
 }) {
-  const used = project.usage[key];
+  const used = project.usage[key] ?? 0;
   const limit = project.spec.quota?.[key];
   if (limit == null)
     return (

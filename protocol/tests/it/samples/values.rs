@@ -294,6 +294,7 @@ pub(super) fn observed(state: VmState, reason: &str) -> ObservedVm {
         defined: Generation(4),
         migration_outcome: None,
         has_snapshots: true,
+        snapshots: 2,
         forced_off: true,
         missing_disks: vec!["root".parse().unwrap()],
         disk_move: None,

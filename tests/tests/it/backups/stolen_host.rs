@@ -60,7 +60,7 @@ fn steal(lab: &mut Lab, credentials: &RepositorySecrets) -> Result<()> {
         ))?;
     }
     // A schedule keeps the keys in the journal.
-    cli.run(&["schedule", "create", "nightly", "--cron", "0 3 1 1 *", "backup"])?;
+    cli.run(&["schedule", "create", "nightly", "--cron", "0 3 1 1 *", "--all", "backup"])?;
     let [own, neighbour, foreign] = ["own", "neighbour", "foreign"].map(|vm| back_up(lab, vm));
     let (own, neighbour, foreign) = (own?, neighbour?, foreign?);
     lab.hosts[0].agent.kill()?;

@@ -6,6 +6,7 @@ use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupOutcome, BackupReport, BackupState, BackupStatistics,
 };
 use novacron_protocol::backup::keys::{ManifestAuthor, StoredManifest};
+use novacron_protocol::identity::project::QuotaUsage;
 use novacron_protocol::limits::{BACKUP_JOBS_PER_HOST_MAX, BACKUPS_PER_VM_MAX, NAME_LEN_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::storage::missing::name_disks;
@@ -91,6 +92,9 @@ impl Transaction<'_> {
         }
         let jobs = self.backup_jobs_on(host).count();
         check_limit(jobs, BACKUP_JOBS_PER_HOST_MAX, "running backups per host")?;
+        let added =
+            QuotaUsage { backups: self.backup_size(new.vm), objects: 1, ..QuotaUsage::default() };
+        self.check_room_for(&project, added, &format_args!("a backup of {subject}"))?;
         let origin = BackupOrigin {
             vm: new.vm,
             vm_name,

@@ -156,7 +156,12 @@ impl Transaction<'_> {
     /// run nor count as missed.
     fn review_schedule(&mut self, id: ObjectId, has_new_times: bool) -> Result<(), Rejection> {
         let schedule = self.resources.schedules.require(id)?.clone();
-        let (review, now) = (self.review_of(&schedule), self.clock);
+        let review = if self.is_from_0_2 {
+            self.review_without_quota(&schedule)
+        } else {
+            self.review_of(&schedule)
+        };
+        let now = self.clock;
         let activity = self.activity_mut(id);
         let before = std::mem::replace(&mut activity.review, review.clone());
         if has_new_times || before.problem.is_some() {

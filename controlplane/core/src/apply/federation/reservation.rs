@@ -106,7 +106,7 @@ impl Transaction<'_> {
             host: host.meta.id,
             // A host's `vms` is shown as its number of VMs.
             usage: ResourceUsage { vms: 0, ..vm.usage() },
-            quota: QuotaUsage { vms: 1, vcpus: cpus.0, memory, disk },
+            quota: QuotaUsage { vms: 1, vcpus: cpus.0, memory, disk, ..QuotaUsage::default() },
             price: self.hourly_price(&vm, host),
             expires_at: self.clock + ttl,
         };

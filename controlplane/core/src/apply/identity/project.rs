@@ -1,5 +1,7 @@
 //! Rules for creating and deleting projects, and for reserving their disk quota.
 
+use novacron_protocol::HostId;
+use novacron_protocol::identity::project::QuotaUsage;
 use novacron_protocol::limits::VOLUME_RESERVATIONS_MAX;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{ByteCount, Digest, Name, ObjectId, VolumeId};
@@ -12,6 +14,7 @@ use crate::resources::host::Host;
 use crate::resources::identity::project::{
     DEFAULT_PROJECT_ID, Project, ProjectSpec, RESERVATION_TIMEOUT, VolumeReservation,
 };
+use crate::state::quota::PlannedChange;
 use crate::store::{DEFAULT_PROJECT, Manifest, default_project};
 
 /// The project that receives disks whose owner is unknown after a restore.
@@ -82,19 +85,24 @@ impl Transaction<'_> {
     pub(crate) fn reserve_volume(
         &mut self,
         project: &Name,
+        host: HostId,
         id: VolumeId,
         size: ByteCount,
     ) -> Result<(), Rejection> {
         let project = self.require_project(project)?;
         let is_reported = |(_, volume): (&Host, &Volume)| volume.size >= size;
-        if project.spec.quota.disk.is_none() || self.volume(id).is_some_and(is_reported) {
+        if !project.spec.quota.limits_volumes() || self.volume(id).is_some_and(is_reported) {
             return Ok(());
         }
         // Once the volume is attached, only its size in the VM's spec counts towards the quota.
         if let Some(vm) = self.volume_user(id) {
             return Err(conflict!("cannot grow the volume: {vm} has claimed it; grow that disk"));
         }
-        self.check_volume_quota(project, id, size)?;
+        let change = PlannedChange { vm: None, volume: Some((id, size)) };
+        self.check_quota(project, change, QuotaUsage::default(), &"the volume")?;
+        if self.volume(id).is_none() && !project.status.reservations.contains_key(&id) {
+            self.check_volume_share(project, self.require_host(host)?, 1)?;
+        }
         let mut reservations = project.status.reservations.clone();
         reservations.retain(|_, reservation| reservation.expires_at > self.clock);
         let size = reservations.get(&id).map_or(size, |earlier| earlier.size.max(size));

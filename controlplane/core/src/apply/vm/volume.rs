@@ -3,6 +3,7 @@
 //! Hosts own their volumes and list them in their inventory. A VM attaches a volume by naming it in
 //! its spec.
 
+use novacron_protocol::identity::project::QuotaUsage;
 use novacron_protocol::limits::{DISKS_MAX, OPERATIONS_OPEN_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::scheduling::cloud::Capability;
 use novacron_protocol::vm::{DataDisk, VmSpec};
@@ -86,8 +87,8 @@ impl Transaction<'_> {
     /// quota. Volumes that do not fit in the inventory would not count towards it.
     pub(crate) fn check_volume_count(&self, vm: &Vm, added: usize) -> Result<(), Rejection> {
         let project = self.project(vm.meta.project.as_str());
-        let applies = added > 0 && project.is_some_and(|it| it.spec.quota.disk.is_some());
-        let Some(host) = self.host_of(vm).filter(|_| applies) else { return Ok(()) };
+        let project = project.filter(|it| added > 0 && it.spec.quota.limits_volumes());
+        let Some((project, host)) = project.zip(self.host_of(vm)) else { return Ok(()) };
         // The volumes of a shared pool must fit in the inventory of its manager.
         let pools = vm.disk_pools().filter_map(|(pool, _)| self.pool(pool?));
         let shared = pools.filter_map(|pool| {
@@ -108,7 +109,9 @@ impl Transaction<'_> {
                 "cannot keep the disks of {vm} as volumes: {host} has too many; delete some first"
             ));
         }
-        Ok(())
+        self.check_volume_share(project, host, added)?;
+        let added = QuotaUsage { objects: added as u32, ..QuotaUsage::default() };
+        self.check_room_for(&vm.meta.project, added, &"the volume")
     }
 
     /// Starts the operation in which `host` moves a detached volume. The leader calls the host.
@@ -212,7 +215,7 @@ impl Transaction<'_> {
             ));
         }
         if let Some((volume, size)) = reserved {
-            self.reserve_volume(&project, volume, size)?;
+            self.reserve_volume(&project, id, volume, size)?;
         }
         if let Some(volume) = deleted {
             if let Some(user) = self.volume_user(volume) {

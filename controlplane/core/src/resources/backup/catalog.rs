@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use novacron_protocol::Name;
 use novacron_protocol::backup::catalog::{
     BackupMetadata, BackupOrigin, BackupState, BackupStatistics,
 };
@@ -90,6 +91,7 @@ pub enum BackupKey {
     Deleting,
     /// The repository, which has yet to learn that the backup is protected.
     UnsavedProtection(ObjectId),
+    Project(Name),
 }
 
 impl Spec for BackupSpec {
@@ -106,6 +108,7 @@ impl Spec for BackupSpec {
         let mut keys = vec![
             BackupKey::Vm(spec.origin.vm, backup.time()),
             BackupKey::Repository(spec.repository, spec.manifest),
+            BackupKey::Project(backup.meta.project.clone()),
         ];
         keys.extend(status.job.map(|job| BackupKey::Host(job.host)));
         keys.extend(status.error.as_ref().map(|_| BackupKey::Error));

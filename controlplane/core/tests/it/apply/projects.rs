@@ -8,7 +8,7 @@ use novacron_controlplane_core::resources::identity::project::RESERVATION_TIMEOU
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Envelope, RejectionCode};
 use novacron_protocol::identity::project::{ProjectSpec, Quota};
-use novacron_protocol::limits::VOLUMES_PER_HOST_MAX;
+use novacron_protocol::limits::{VOLUMES_PER_HOST_AND_PROJECT_MAX, VOLUMES_PER_HOST_MAX};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, VmState};
 use novacron_protocol::{ByteCount, Digest, ImageId, ObjectId, VcpuCount, VolumeId};
@@ -256,4 +256,43 @@ fn vm_preempts_only_within_its_project() {
     let preempt = |n| VmCommand::Preempt { vm: vm(n), host: host(1), victims: vec![vm(1)] };
     assert_eq!(code(lab.apply(preempt(2))), RejectionCode::Conflict);
     lab.apply(preempt(3)).unwrap();
+}
+
+#[test]
+fn snapshot_counts_with_the_disks_and_memory_of_its_vm() {
+    let mut lab = lab_with(disk_quota(4));
+    let take = |lab: &mut Fixture, n| lab.act(1, VmAction::TakeSnapshot(name(&format!("s{n}"))), n);
+    take(&mut lab, 900).unwrap();
+    assert_eq!(
+        code(take(&mut lab, 901)),
+        RejectionCode::QuotaExceeded,
+        "the first is still running"
+    );
+}
+
+#[test]
+fn object_quota_covers_images_and_volumes() {
+    let mut lab = lab_with(Quota { objects: Some(2), ..Quota::default() });
+    report_volume(&mut lab, 80, "shop");
+    let mut image = fixture::new_image();
+    (image.name, image.operation) = (name("second"), operation(502));
+    image.boot.image = ImageId(Digest([8; 32]));
+    assert_eq!(code(in_shop(&mut lab, ImageCommand::Import(image))), RejectionCode::QuotaExceeded);
+    assert_eq!(code(create_volume(&mut lab, 81)), RejectionCode::QuotaExceeded);
+}
+
+#[test]
+fn small_volumes_of_one_project_leave_the_host_room_for_others() {
+    let mut lab = lab_with(disk_quota(1_000));
+    for n in 1..VOLUMES_PER_HOST_AND_PROJECT_MAX {
+        report_volume(&mut lab, 1_000 + n as u128, "shop");
+    }
+    create_volume(&mut lab, 81).unwrap();
+    assert_eq!(code(create_volume(&mut lab, 82)), RejectionCode::QuotaExceeded);
+}
+
+fn create_volume(lab: &mut Fixture, n: u128) -> ApplyResult {
+    let reserved = Some((VolumeId::from_uuid(id(n)), ByteCount::mib(1)));
+    let description = String::new();
+    in_shop(lab, HostCommand::RecordVolume { host: host(1), description, deleted: None, reserved })
 }
