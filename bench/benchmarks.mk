@@ -113,6 +113,12 @@ bench-failover: ## Measure failover in a shop, and downtime without its uplink (
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
 	"$$NOVACRON_BIN_DIR/novacron-bench" failover $(if $(BASELINE),--baseline "$(BASELINE)") $(if $(LONG),--long)
 
+bench-encryption: ## Compare start, backup and migration of an encrypted and a plain VM (root)
+	@packaging/setup.sh build lab test
+	$(if $(NOVACRON_BIN_DIR),,$(BUILD_BENCH))
+	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
+	"$$NOVACRON_BIN_DIR/novacron-bench" encryption
+
 bench-start: ## Compare `vm start` with `virsh start` (root)
 	@packaging/setup.sh build lab
 	$(BUILD_BENCH)

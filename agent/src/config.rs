@@ -83,6 +83,9 @@ pub struct Config {
     /// Watchdog device that resets this machine if an HA VM would otherwise keep running after the
     /// host's lease expires.
     pub watchdog: Option<PathBuf>,
+    /// The TPM that seals the host's keys: `auto`, `none`, or a TCTI such as `device:/dev/tpmrm1`.
+    #[serde(default = "default_tpm")]
+    pub tpm: String,
     /// Paths of the agent binary and its configuration file. The agent uses them to spawn the
     /// fencer, the process that kills HA VMs when the host's lease runs out. `None` if a service
     /// manager starts the fencer.
@@ -274,6 +277,10 @@ fn default_metrics_interval_ms() -> u64 {
 
 fn default_heartbeat_interval_ms() -> u64 {
     1_000
+}
+
+fn default_tpm() -> String {
+    "auto".to_owned()
 }
 
 fn default_port() -> u16 {

@@ -9,4 +9,5 @@ pub mod rpc;
 pub(crate) mod site_peers;
 pub mod throttle;
 mod trust;
+pub(crate) mod unlock;
 pub mod uplink;

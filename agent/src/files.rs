@@ -4,8 +4,10 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::{fs, io};
 
-pub(crate) use novacron_atomic_file::{Fsync, rename_durably, replace};
+pub(crate) use novacron_atomic_file::{Fsync, replace};
 use rustix::fs::XattrFlags;
+
+use crate::encryption;
 
 /// Directory mode that lets QEMU's user open known paths but not list them.
 pub const DIR_MODE: u32 = 0o711;
@@ -26,11 +28,43 @@ const SOCKET_OWNER_AND_ROOT: [u8; 44] = [
     255, 16, 0, 7, 0, 255, 255, 255, 255, 32, 0, 0, 0, 255, 255, 255, 255,
 ];
 
-/// Creates `dir` with [`DIR_MODE`] if it does not exist.
+/// Creates `dir` with [`DIR_MODE`] if it does not exist. It is encrypted if its name is the id of an encrypted VM.
 ///
 /// # Errors
-/// If the directory cannot be created.
+/// If the directory cannot be created or encrypted.
 pub fn make_dir(dir: &Path) -> io::Result<()> {
+    match dir.parent().filter(|_| !dir.is_dir()).zip(encryption::owner_of(dir)) {
+        Some((parent, vm)) => {
+            make_plain_dir(parent).and_then(|()| encryption::create_dir(dir, vm, DIR_MODE))
+        }
+        None => make_plain_dir(dir),
+    }
+}
+
+/// Renames `from` to `to` and fsyncs the directory of `to`. The kernel moves only encrypted files into an
+/// encrypted directory, so any other is converted first.
+pub(crate) fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
+    match (novacron_atomic_file::rename_durably(from, to), to.parent()) {
+        (Err(error), Some(dir))
+            if error.kind() == io::ErrorKind::CrossesDevices && encryption::is_encrypted(dir) =>
+        {
+            encryption::convert_for(from, dir)?;
+            restrict_files(from);
+            novacron_atomic_file::rename_durably(from, to)
+        }
+        (result, _) => result,
+    }
+}
+
+/// Applies [`restrict_access`] to the file `path`, or to the files in that directory.
+pub(crate) fn restrict_files(path: &Path) {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let files = entries.chain([path.to_owned()]).filter(|it| it.is_file() && !it.is_symlink());
+    files.for_each(|file| restrict_access(&file));
+}
+
+/// Like [`make_dir`], but never encrypts.
+pub(crate) fn make_plain_dir(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }

@@ -17,7 +17,7 @@
 //!
 //! VM assignments contain user-data and the keys of repositories and Ceph pools, so they are
 //! encrypted. The key is the local file `journal.key`, because the agent must start VMs without the
-//! control plane.
+//! control plane. That file is sealed to the host's TPM, if it has one.
 //!
 //! [`Ballast`] reserves disk space, so that the journal stays writable on a full disk.
 
@@ -36,7 +36,7 @@ use std::{io, thread};
 use bincode::{Decode, Encode};
 use novacron_agent_core::site::SiteState;
 use novacron_agent_core::{JournalState, JournalUpdate};
-use novacron_daemon::encryption;
+use novacron_encryption::{self as encryption, key_file};
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::encoding::record::{self, RecordError};
 use novacron_protocol::identity::secret::SymmetricKey;
@@ -115,7 +115,7 @@ const REGISTER: u8 = b'r';
 const SITE_NOTES: &[u8] = b"site";
 const STORE: &str = "store";
 const MARK: &str = "mark";
-const KEY_FILE: &str = "journal.key";
+pub(crate) const KEY_FILE: &str = "journal.key";
 /// sled's page cache is small because the journal is read only at startup.
 const CACHE_BYTES: u64 = 1 << 20;
 /// Segment size of the journal's sled database. sled keeps a few buffers of this size in memory,
@@ -369,11 +369,11 @@ fn load(
 /// Reads the journal's encryption key. A missing key is created only if the journal `is_new`.
 fn load_key(dir: &Path, is_new: bool) -> Result<SymmetricKey, JournalError> {
     let (path, io) = (dir.join(KEY_FILE), |error| io_error(dir, &error));
-    match files::optional(fs::read(&path)).map_err(io)?.map(<[u8; 32]>::try_from) {
+    match files::optional(key_file::read(&path)).map_err(io)?.map(<[u8; 32]>::try_from) {
         Some(Ok(bytes)) => Ok(SymmetricKey(bytes)),
         None if is_new => {
             let secret = encryption::generate_key();
-            files::replace(&path, &secret.0, files::Fsync::Yes).map_err(io)?;
+            key_file::write(&path, &secret.0).map_err(io)?;
             Ok(secret)
         }
         _ => Err(damaged(dir, format!("{KEY_FILE} is missing or has the wrong size"))),

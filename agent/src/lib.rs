@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`runtime`] | host checks, startup, the event loop, task execution, the admin socket and the site page |
 //! | [`control`] | joining, sessions to the control plane, RPCs and bandwidth caps |
+//! | [`host_keys`] | the host's key files, and the TPM that seals them |
 //! | [`config`] | `agent.toml` |
 //! | `migration` | live migration and its page cache |
 //! | [`backup`] | backups and restores |
@@ -20,6 +21,7 @@
 //! | [`hypervisor`] | the libvirt and simulated drivers |
 //! | [`backend`] | storage backends: directories and Ceph |
 //! | [`disk`], [`files`] | qcow2 and file helpers |
+//! | `encryption` | encrypted directories |
 //! | [`blocking`], [`allocator`] | threads for blocking work; malloc tuning |
 
 pub mod allocator;
@@ -29,8 +31,10 @@ pub mod blocking;
 pub mod config;
 pub mod control;
 pub mod disk;
+mod encryption;
 pub mod fencing;
 pub mod files;
+pub mod host_keys;
 pub mod hypervisor;
 pub mod journal;
 mod migration;

@@ -77,8 +77,10 @@ use crate::control::repository_link::RepositoryLink;
 use crate::control::rpc::{LoopQuery, RpcHandler};
 use crate::control::site_peers::SitePeers;
 use crate::control::throttle::LinkThrottle;
-use crate::control::uplink::Uplink;
+use crate::control::unlock;
+use crate::control::uplink::{self, Uplink};
 use crate::files::make_dir;
+use crate::host_keys::{HostKeyError, HostKeys};
 use crate::hypervisor::witness::NoHypervisor;
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{self, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult};
@@ -107,6 +109,8 @@ pub enum RunError {
          `witness`, and move them away first"
     )]
     NotEmpty,
+    #[error(transparent)]
+    Keys(#[from] HostKeyError),
     #[error(transparent)]
     Members(#[from] MembersError),
     #[error(transparent)]
@@ -152,16 +156,40 @@ pub async fn run_with(
         |context: &Path, source| RunError::Io { context: context.display().to_string(), source };
     let data_dir = config.data_dir.clone();
     make_dir(&data_dir).map_err(|error| io(&data_dir, error))?;
+    let keys = HostKeys::open(&config)?;
     let identity = Identity::load(&data_dir)?;
     let Peer::Host(host_id) = identity.peer() else {
         return Err(RunError::NotAHost(data_dir.display().to_string()));
     };
     let identity = IdentityStore::new(identity);
     let members = MembersFile::open(&data_dir)?;
+    let bind = || {
+        uplink::bind(&identity, config.port, members.list())
+            .map_err(|error| io(Path::new("UDP socket"), error))
+    };
+    let (mut stop, mut endpoint) = (Box::pin(stop), None);
+    // Without their keys, encrypted disks would seem to be lost.
+    if keys.is_locked()
+        || !keys.has_storage_keys() && VmFiles::has_encrypted_files(&config.vms_dir())
+    {
+        let status = "locked; waiting for the control plane or another host of the site";
+        tracing::warn!("this host is {status}");
+        systemd::ready(status);
+        tokio::select! {
+            () = Box::pin(unlock::wait(&keys, endpoint.insert(bind()?), members.list(), &data_dir)) => {}
+            () = systemd::feed_watchdog(async || {}) => {}
+            () = &mut stop => return Ok(()),
+        }
+    }
+    keys.load()?;
     let signatures = SignatureVerifier::new(host_id, Arc::clone(&identity));
     let (journal, found) = JournalStore::open(&data_dir.join(journal::DIR), |set| {
         signatures.is_valid_in_journal(set)
     })?;
+    // An empty journal must not end a strict policy.
+    if found.desired.generation > Generation(0) {
+        keys.follow(found.desired.encryption.as_deref(), found.desired.site.as_deref());
+    }
     // Without a hypervisor, the agent would report running guests as gone.
     let assigned = &found.desired;
     let is_unused =
@@ -201,8 +229,7 @@ pub async fn run_with(
         .with_maintenance(StepServer::new(store_client.clone()));
     let local_client = LocalClient { inputs_tx: inputs_tx.clone(), consoles: rpc_handler.clone() };
     let (uplink, links_rx, messages_rx) =
-        Uplink::start(Arc::clone(&identity), &data_dir, config.port, members.list(), rpc_handler)
-            .map_err(|error| io(Path::new("UDP socket"), error))?;
+        Uplink::start(endpoint.map_or_else(bind, Ok)?, &data_dir, rpc_handler);
     repository_link.connect(&uplink.links());
 
     let needs_images = hypervisor.needs_images();
@@ -222,7 +249,13 @@ pub async fn run_with(
     );
     let (site_peers, site_rx) = SitePeers::new(uplink.endpoint().clone());
     site_peers.sync(&found.desired);
-    uplink.receive(inbound, replica_store.clone(), Arc::clone(&images), site_peers.clone());
+    uplink.receive(
+        inbound,
+        replica_store.clone(),
+        Arc::clone(&images),
+        site_peers.clone(),
+        keys.clone(),
+    );
     let downloads = needs_images.then(|| (Arc::clone(&images), uplink.blobs()));
     let stock = StandbyStock::start(downloads, replica_store.watch());
     let replicator =
@@ -324,6 +357,7 @@ pub async fn run_with(
         core,
         lease,
         signatures,
+        keys,
         volumes_rx: files.volumes().watch(),
         trash_rx: trash.watch(),
         pool_reports_rx: pools.watch(),
@@ -399,6 +433,7 @@ struct Agent {
     core: HostReconciler,
     lease: LeaseHolder,
     signatures: SignatureVerifier,
+    keys: HostKeys,
     files: VmFiles,
     gauge: DiskGauge,
     usage: SharedUsage,

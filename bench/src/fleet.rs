@@ -16,6 +16,7 @@ use crate::harness::{machine, parse_variable};
 pub(crate) mod cluster;
 mod creation;
 pub(crate) mod disk;
+pub(crate) mod encryption;
 pub(crate) mod failover;
 pub(crate) mod firewall;
 mod footprint;

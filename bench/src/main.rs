@@ -59,6 +59,8 @@ enum Benchmark {
     Backup(backup::BackupArguments),
     /// Time the deletion and restore of a VM with 4 MiB and with 4 GiB of data
     Trash,
+    /// Compare the time to start, back up and migrate an encrypted and a plain VM
+    Encryption,
     /// Measure the failover of a VM in a shop of two hosts, and its downtime without the uplink
     Failover(failover::FailoverArguments),
     /// Compare live migration with libvirt's native migration
@@ -100,6 +102,7 @@ fn main() -> ExitCode {
         Benchmark::Import(arguments) => fleet::import::run(arguments),
         Benchmark::Backup(arguments) => backup::run(arguments),
         Benchmark::Failover(arguments) => failover::run(&arguments),
+        Benchmark::Encryption => fleet::encryption::run(),
         Benchmark::Trash => fleet::trash::run(),
         Benchmark::Migration(arguments) => migration::run(arguments),
         Benchmark::Federation(arguments) => federation::run(arguments),

@@ -181,13 +181,21 @@ pub struct AcmeConfig {
 }
 
 /// The `[secrets]` section: where the root key is kept.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
 pub struct SecretsConfig {
     /// File of root keys. Defaults to `secrets.key` in the data directory.
     pub key_file: Option<PathBuf>,
     /// If set, Vault wraps new data keys instead of the key file.
     pub vault: Option<VaultConfig>,
+    /// Age in seconds at which the data key and the signing key of access tokens are replaced; 0 for never.
+    pub rotate_s: u64,
+}
+
+impl Default for SecretsConfig {
+    fn default() -> Self {
+        Self { key_file: None, vault: None, rotate_s: 90 * 86_400 }
+    }
 }
 
 /// The `[secrets.vault]` section: a root key in Vault's transit engine.
@@ -203,6 +211,9 @@ pub struct VaultConfig {
     /// Path of the transit engine, after its namespace if it has one.
     #[serde(default = "default_vault_mount")]
     pub mount: String,
+    /// Whether Vault also protects the CA key. The member then cannot start without Vault.
+    #[serde(default)]
+    pub protect_ca: bool,
     /// PEM file of the CAs to trust instead of the system's.
     pub ca_file: Option<PathBuf>,
 }

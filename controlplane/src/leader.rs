@@ -453,6 +453,15 @@ fn send_desired_set(
             Err(error) => tracing::error!(repository = %access.name, %error, "cannot read the key"),
         }
     }
+    match set
+        .encryption
+        .as_deref_mut()
+        .map_or(Ok(()), |it| keyring.open_encryption(state, host, it))
+    {
+        Ok(()) => {}
+        Err(KeyringError::Locked(_)) => return false,
+        Err(error) => tracing::error!(%host, %error, "cannot read the storage keys"),
+    }
     match set.cloud.as_deref_mut().map_or(Ok(()), |cloud| keyring.open_cloud(cloud)) {
         Ok(()) => {}
         Err(KeyringError::Locked(_)) => return false,

@@ -14,6 +14,7 @@ use novacron_controlplane::config::Config;
 use novacron_controlplane::node::recover::{self, QuorumRecovery};
 use novacron_controlplane::node::run::MemberError;
 use novacron_controlplane::node::{bootstrap, recover_admin, restore, run};
+use novacron_controlplane::secrets::identity_files;
 use novacron_daemon::{Clock, log};
 use novacron_protocol::Name;
 use novacron_protocol::wire::join_token::JoinToken;
@@ -280,6 +281,7 @@ fn print_next_steps(config_path: &Path) {
 fn load(config_path: &Path) -> anyhow::Result<Config> {
     let config = Config::load(config_path)?;
     check_user(&config.data_dir)?;
+    runtime()?.block_on(identity_files::unlock(&config))?;
     Ok(config)
 }
 

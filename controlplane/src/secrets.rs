@@ -5,9 +5,11 @@
 //! key by unwrapping it once and keeping it in memory, so requests do not depend on Vault.
 
 mod error;
+pub mod identity_files;
 pub(crate) mod key_file;
 mod keyring;
 mod root;
+mod storage;
 mod tasks;
 mod vault;
 

@@ -5,6 +5,7 @@
 pub mod alert;
 pub mod forecast;
 pub mod group;
+pub mod key_rotation;
 pub mod maintenance;
 pub mod power_saving;
 pub mod rebalance;

@@ -12,6 +12,7 @@ use crate::encoding::intern::Interner;
 use crate::network::NetworkReport;
 use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
+use crate::storage::encryption::EncryptionReport;
 use crate::storage::pool::PoolReport;
 use crate::storage::trash::TrashListing;
 use crate::storage::volume::Volume;
@@ -64,6 +65,8 @@ pub struct HostInventory {
     /// Whether the host has no hypervisor, and only votes on the leases of its site.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_witness: bool,
+    #[serde(default, skip_serializing_if = "crate::encoding::tagged::is_default")]
+    pub encryption: Box<EncryptionReport>,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -91,6 +94,7 @@ impl HostInventory {
             cloud: None,
             is_shutting_down: false,
             is_witness: false,
+            encryption: Box::default(),
         }
     }
 

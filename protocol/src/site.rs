@@ -8,8 +8,10 @@ pub mod status;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::tagged::is_default;
 use crate::power::UpsSettings;
 use crate::scheduling::rebalance::DailyWindow;
+use crate::storage::encryption::SiteEncryption;
 use crate::{Bounded as _, Labels, Millis, Timestamp};
 
 /// The site of the hosts that have no other.
@@ -34,6 +36,8 @@ pub struct SiteSpec {
     /// The UPS that powers the site's hosts. They shut down before its battery is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ups: Option<UpsSettings>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub encryption: SiteEncryption,
 }
 
 /// How long a site waits before it fails over.
@@ -57,6 +61,7 @@ impl Default for SiteSpec {
             link_caps: None,
             failover: FailoverTimers::default(),
             ups: None,
+            encryption: SiteEncryption::Off,
         }
     }
 }

@@ -76,10 +76,10 @@ class Machine:
 
     powered = set()
 
-    def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1):
+    def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1, tpm=False):
         self.directory, self.number, self.image = directory, number, TARGET / release
         self.name, self.address = f"h{number}", f"192.0.2.{number}"
-        self.numa_nodes, self.cpus = numa_nodes, cpus
+        self.numa_nodes, self.cpus, self.has_tpm = numa_nodes, cpus, tpm
         run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
 
     def file(self, extension):
@@ -105,6 +105,14 @@ class Machine:
             -device virtio-net-pci,netdev=lan,addr=2,mac=52:54:00:00:01:0{self.number}
             -device pcie-root-port,id=pcie1,chassis=1,addr=3 -device igb,bus=pcie1
             -device virtio-rng-pci,addr=4 -device i6300esb,addr=5 -serial chardev:console"""
+        if self.has_tpm:
+            # swtpm exits when QEMU disconnects, and removes its socket only then.
+            state, control = self.file("tpm"), Path(f"/run/{self.name}-{time.monotonic_ns()}.tpm")
+            state.mkdir(exist_ok=True)
+            subprocess.run(["swtpm", "socket", "--tpm2", "--daemon", "--terminate", "--tpmstate", f"dir={state}",
+                            "--ctrl", f"type=unixio,path={control}"], check=True)
+            options += f"""
+                -chardev socket,id=tpm,path={control} -tpmdev emulator,id=tpm,chardev=tpm -device tpm-crb,tpmdev=tpm"""
         for node in range(self.numa_nodes):
             options += f"""
                 -object memory-backend-ram,id=m{node},size={4096 // self.numa_nodes}M

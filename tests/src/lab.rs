@@ -327,6 +327,16 @@ impl Lab {
         self.host(host.name.as_str())?.guest_shell(&vm.meta.id.to_string(), script)
     }
 
+    /// Starts a fleet whose hosts have disks of their own, and makes the default project encrypt its VMs.
+    ///
+    /// # Errors
+    /// If a disk cannot be mounted, or the fleet does not start.
+    pub fn start_encrypted(&mut self) -> Result<()> {
+        self.hosts.iter_mut().try_for_each(|host| host.use_own_disk("32G").map(drop))?;
+        self.start()?;
+        self.cli().run_line("project edit default --encrypt").map(drop)
+    }
+
     /// Looks up a host of the test fleet by name.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ use crate::disk::{
     DiskLocation, RETAINED, StorageError, StorageResult, allocated_bytes, available_in, free_in,
     qemu_img, require_space,
 };
+use crate::encryption;
 use crate::files::{self, Fsync, make_dir};
 
 const IMAGES: &str = "images";
@@ -67,7 +68,9 @@ impl DirectoryBackend {
     /// Returns the path of `key`, creating its folder.
     fn new_path(&self, key: &PoolKey) -> StorageResult<PathBuf> {
         let dir = self.folder(&key.folder);
-        make_dir(&dir).map_err(failed("create", &dir))?;
+        // Other hosts do not have this host's key.
+        let made = if self.is_shared { files::make_plain_dir(&dir) } else { make_dir(&dir) };
+        made.map_err(failed("create", &dir))?;
         Ok(dir.join(&key.file))
     }
 
@@ -182,6 +185,14 @@ impl StorageBackend for DirectoryBackend {
         let path = self.new_path(key)?;
         let base = base.map(|base| self.backing(&path, base)).transpose()?;
         let draft = path.with_extension("draft");
+        // The folder of detached volumes is not encrypted, but some of its files are.
+        if !self.is_shared
+            && from.file().is_some_and(encryption::is_encrypted)
+            && !encryption::is_encrypted(&self.folder(&key.folder))
+            && encryption::is_supported(&self.root)
+        {
+            encryption::create_file(&draft, None).map_err(failed("create", &draft))?;
+        }
         let commit = |()| {
             let synced = self.make_private(&draft).and_then(|()| File::open(&draft)?.sync_all());
             let renamed = synced.and_then(|()| files::rename_durably(&draft, &path));

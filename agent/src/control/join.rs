@@ -12,6 +12,7 @@ use novacron_transport::{Identity, JoinError, KeyRequest};
 use crate::config::Config;
 use crate::control::members::{MembersError, MembersFile};
 use crate::files::make_dir;
+use crate::host_keys::{HostKeyError, HostKeys};
 
 /// The host's identity after a successful join.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +54,8 @@ pub enum HostJoinError {
     Identity(#[from] IdentityError),
     #[error(transparent)]
     Members(#[from] MembersError),
+    #[error(transparent)]
+    Keys(#[from] HostKeyError),
     #[error("cannot create the data directory: {0}")]
     Io(#[from] std::io::Error),
 }
@@ -81,6 +84,14 @@ pub async fn join(
         return Err(HostJoinError::WrongRole);
     }
     make_dir(dir)?;
+    match HostKeys::open(config) {
+        Err(HostKeyError::Unseal { cause, .. }) if mode == JoinMode::Rejoin => {
+            let aside = HostKeys::set_aside(dir)?;
+            tracing::warn!(%cause, to = %aside.display(), "moved the keys that the TPM cannot unseal");
+            HostKeys::open(config)?
+        }
+        opened => opened?,
+    };
     let before = Identity::load(dir).ok();
     check_existing_identity(before.as_ref(), token, mode)?;
     let key = KeyRequest::load_or_generate(dir)?;

@@ -37,7 +37,9 @@ use crate::control::members::own_address;
 use crate::control::rpc::RpcHandler;
 use crate::control::site_peers::SitePeers;
 use crate::control::trust::TrustHandler;
+use crate::control::unlock;
 use crate::disk::{StorageError, StorageResult};
+use crate::host_keys::HostKeys;
 use crate::migration::{MigrationDestination, MigrationSource};
 use crate::replication::{ReplicaSource, ReplicaStore};
 use crate::storage::images::{BlobSource, FetchedChunk, ImageStore, stored_max};
@@ -71,37 +73,19 @@ const BLOB_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Uplink {
-    /// Binds the agent's network endpoint for `members`; [`Self::set_members`] connects to them.
-    /// Also returns two receivers: one for connection state changes, and one for messages from the
-    /// members.
-    ///
-    /// # Errors
-    /// If no UDP port can be bound.
+    /// Uses `endpoint` for the sessions; [`Self::set_members`] connects to the members. Also returns two
+    /// receivers: one for connection state changes, and one for messages from the members.
     pub fn start(
-        identity: Arc<IdentityStore>,
+        endpoint: Endpoint,
         data_dir: &Path,
-        port: u16,
-        members: &[MemberAddress],
         rpc_handler: RpcHandler,
-    ) -> std::io::Result<(Self, mpsc::Receiver<LinkEvent>, mpsc::Receiver<ControlMessage>)> {
-        let software = format!("novacron-agent {}", novacron_daemon::version());
-        let options =
-            EndpointOptions { software, tcp: TcpListen::Enabled, ..EndpointOptions::default() };
-        let wildcard = wildcard_for(members.iter().map(|member| &member.cluster));
-        let bind =
-            |port| Endpoint::bind((wildcard, port).into(), identity.clone(), options.clone());
-        let endpoint = bind(port).or_else(|error| match error.kind() {
-            ErrorKind::AddrInUse => {
-                tracing::warn!(port, "port is in use; listening on a random port instead");
-                bind(0)
-            }
-            _ => Err(error),
-        })?;
+    ) -> (Self, mpsc::Receiver<LinkEvent>, mpsc::Receiver<ControlMessage>) {
+        let identity = Arc::clone(endpoint.identity());
         let (links, links_rx) = Links::new(endpoint.clone());
         let (messages_tx, messages_rx) = mpsc::channel(MESSAGES_MAX);
         let trust = TrustHandler { identity, data_dir: data_dir.to_owned() };
         let uplink = Self { endpoint, links: Arc::new(links), trust, rpc_handler, messages_tx };
-        Ok((uplink, links_rx, messages_rx))
+        (uplink, links_rx, messages_rx)
     }
 
     pub fn set_members(&self, members: &[MemberAddress]) {
@@ -142,6 +126,7 @@ impl Uplink {
         replica_store: ReplicaStore,
         images: Arc<ImageStore>,
         site_peers: SitePeers,
+        keys: HostKeys,
     ) {
         let endpoint = self.endpoint.clone();
         tokio::spawn(async move {
@@ -162,6 +147,7 @@ impl Uplink {
                         inbound.clone(),
                         replica_store.clone(),
                         Arc::clone(&images),
+                        keys.clone(),
                     ));
                 }
             }
@@ -198,19 +184,7 @@ impl Uplink {
     /// # Errors
     /// If no member is connected or all of them fail.
     pub async fn renew(&self, csr: Vec<u8>) -> Result<Vec<u8>, RenewError> {
-        let identity = self.endpoint.identity();
-        let missed_rotation = identity.needs_reissue() && self.links.sessions().is_empty();
-        if missed_rotation || renew::has_expired(&identity.current()) {
-            return renew::reenrol(identity, &self.links.addresses(), csr).await;
-        }
-        let mut failure = RenewError::NoSession;
-        for (_, session) in self.links.sessions() {
-            match renew::request_certificate(&session, csr.clone()).await {
-                Ok(certificate) => return Ok(certificate),
-                Err(error) => failure = error,
-            }
-        }
-        Err(failure)
+        renew(&self.endpoint, &self.links, csr).await
     }
 
     /// Returns those of `vms` that still exist in the cluster, or `None` if no member responds.
@@ -227,6 +201,50 @@ impl Uplink {
         let close = self.endpoint.close(CloseReason::ShuttingDown);
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
     }
+}
+
+/// Binds the agent's network endpoint, with an address that can reach `members`.
+///
+/// # Errors
+/// If no UDP port can be bound.
+pub fn bind(
+    identity: &Arc<IdentityStore>,
+    port: u16,
+    members: &[MemberAddress],
+) -> std::io::Result<Endpoint> {
+    let software = format!("novacron-agent {}", novacron_daemon::version());
+    let options =
+        EndpointOptions { software, tcp: TcpListen::Enabled, ..EndpointOptions::default() };
+    let wildcard = wildcard_for(members.iter().map(|member| &member.cluster));
+    let bind = |port| Endpoint::bind((wildcard, port).into(), identity.clone(), options.clone());
+    bind(port).or_else(|error| match error.kind() {
+        ErrorKind::AddrInUse => {
+            tracing::warn!(port, "port is in use; listening on a random port instead");
+            bind(0)
+        }
+        _ => Err(error),
+    })
+}
+
+/// See [`Uplink::renew`].
+pub(super) async fn renew(
+    endpoint: &Endpoint,
+    links: &Links,
+    csr: Vec<u8>,
+) -> Result<Vec<u8>, RenewError> {
+    let identity = endpoint.identity();
+    let missed_rotation = identity.needs_reissue() && links.sessions().is_empty();
+    if missed_rotation || renew::has_expired(&identity.current()) {
+        return renew::reenrol(identity, &links.addresses(), csr).await;
+    }
+    let mut failure = RenewError::NoSession;
+    for (_, session) in links.sessions() {
+        match renew::request_certificate(&session, csr.clone()).await {
+            Ok(certificate) => return Ok(certificate),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
 }
 
 /// Fetches image blobs from the connected members.
@@ -391,11 +409,12 @@ async fn serve_host(
     inbound: MigrationDestination,
     replica_store: ReplicaStore,
     images: Arc<ImageStore>,
+    keys: HostKeys,
 ) {
     let (id, calls) = (session.stable_id(), TaskTracker::new());
     while let Ok(call) = session.accept_call().await {
         let (inbound, replica_store) = (inbound.clone(), replica_store.clone());
-        let images = Arc::clone(&images);
+        let (images, keys) = (Arc::clone(&images), keys.clone());
         calls.spawn(async move {
             let sent = match *call.request() {
                 ref request if request.authority().recipient != Recipient::Hosts => {
@@ -403,6 +422,7 @@ async fn serve_host(
                     let reason = "hosts are not allowed to make this request".to_owned();
                     call.respond(&CallResponse::Rejected(CallRejection::Forbidden(reason))).await
                 }
+                CallRequest::UnlockKey if cluster.is_none() => call.respond(&unlock::respond(&keys, host)).await,
                 CallRequest::ImageChunk { file, index, ticket } if cluster.is_none() => {
                     images.serve_chunk(call, file, index, ticket).await
                 }

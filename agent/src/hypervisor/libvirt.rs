@@ -57,10 +57,13 @@ use super::{
 };
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
 use crate::disk::{DiskLocation, StorageError, link};
+use crate::encryption;
 
 /// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
 pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
 
+/// Where libvirt's system instance keeps the memory of saved guests.
+const SAVE_DIR: &str = "/var/lib/libvirt/qemu/save";
 /// Time after which disk counters are queried again although an earlier query still hangs.
 const DISK_QUERY_RETRY: Duration = Duration::from_secs(1800);
 
@@ -352,6 +355,14 @@ impl Hypervisor for Libvirt {
     fn save(&self, vm: VmId) -> HypervisorResult<()> {
         // libvirtd serves only five calls per connection at once, and a save can take minutes.
         let connection = self.open(Arc::new(|_| {}))?;
+        // libvirt truncates an existing file, which then stays encrypted.
+        if encryption::applies_to(vm) && !self.is_saved(vm)? {
+            let name = self.call(|connection| Ok(connection.domain(vm)?.name()?))?;
+            encryption::create_file(&Path::new(SAVE_DIR).join(format!("{name}.save")), Some(vm))
+                .map_err(|error| {
+                    HypervisorError::Refused(format!("cannot encrypt the guest's memory: {error}"))
+                })?;
+        }
         let saved = connection.domain(vm).and_then(|domain| {
             // A freeze flushes the guest's page cache, which is lost if the memory is discarded.
             guest_agent::with_frozen_file_systems(&domain, || {});

@@ -46,6 +46,7 @@ use uuid::Uuid;
 
 use crate::allocator::release_freed_memory;
 use crate::disk::allocated_bytes;
+use crate::encryption;
 use crate::{blocking, files};
 use buffers::BufferPool;
 use disks::DiskPages;
@@ -271,7 +272,7 @@ impl MigrationCache {
         let file = File::open(self.path(vm))?;
         let (len, signature) = read_signature(&file)?;
         let hasher = BaseSignature::decode(&signature).map_err(io::Error::other)?.hasher();
-        let extension = Arc::new(CacheExtension::new(self, len, hasher));
+        let extension = Arc::new(CacheExtension::new(self, vm, len, hasher));
         Ok(CacheEntry { file: Arc::new(file.into()), len, extension })
     }
 
@@ -365,6 +366,15 @@ impl MigrationCache {
     }
 
     /// Returns a unique path for a temporary file.
+    /// Returns a temporary path for pages of `vm`. If they must be encrypted, the file is created.
+    fn create_temp(&self, vm: VmId) -> io::Result<PathBuf> {
+        let path = self.temp_path();
+        if encryption::applies_to(vm) {
+            encryption::create_file(&path, Some(vm))?;
+        }
+        Ok(path)
+    }
+
     fn temp_path(&self) -> PathBuf {
         self.dir.join(format!("draft-{}", Uuid::new_v4().simple()))
     }
@@ -537,7 +547,7 @@ fn buffered_bytes_max() -> usize {
 impl EntryBuilder {
     fn create(migration_cache: &MigrationCache, vm: VmId) -> io::Result<Self> {
         fs::create_dir_all(&migration_cache.dir)?;
-        let path = migration_cache.temp_path();
+        let path = migration_cache.create_temp(vm)?;
         let file = PageFile::create(&path, MODE)?;
         Ok(Self {
             migration_cache: migration_cache.clone(),

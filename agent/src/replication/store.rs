@@ -468,6 +468,7 @@ impl ReplicaStore {
     /// the version stored so far, if that is a copy of the `current` disks.
     fn begin(&self, vm: VmId, current: &ReplicatedDisks) -> StorageResult<CallResponse> {
         self.record_gap(vm, current)?;
+        VmFiles::encrypt_existing(vm, &self.files.replica_dirs(vm));
         for dir in self.files.replica_dirs(vm) {
             for prefix in [DRAFT, NEW] {
                 for (path, name) in named(&dir, prefix) {

@@ -9,8 +9,10 @@ use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::site::register::VoterId;
 use novacron_protocol::site::utc_offset_s;
+use novacron_protocol::storage::encryption::EncryptionReport;
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent, trash_room};
 use novacron_protocol::wire::call::HostState;
+use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::signed::SignedDesiredSet;
@@ -28,6 +30,7 @@ use crate::blocking;
 use crate::control::bandwidth_caps::{self, CappedLink};
 use crate::control::rpc::LoopQuery;
 use crate::control::uplink::{ControlMessage, Uplink};
+use crate::encryption;
 use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent, HypervisorResult};
 use crate::migration::{MigrationQuery, MigrationRequest, SourceAttempt};
 use crate::network::client::NetworkReadiness;
@@ -384,6 +387,11 @@ impl Agent {
             other => tracing::debug!(%vm, outcome = ?other, "task finished"),
         }
         self.core.handle_task_done(now, vm, outcome);
+        let reported = self.inventory.as_ref().map(|it| &it.encryption.vms);
+        if reported.is_some_and(|vms| !vms.contains(&vm)) && encryption::is_required(vm) {
+            let gauge = self.gauge.clone();
+            self.executor.calls.refresh_inventory(move || gauge.read());
+        }
     }
 
     fn describe(&mut self) {
@@ -566,9 +574,11 @@ impl Agent {
             }
         };
         let (generation, vms) = (set.generation, set.vms.len());
+        let (encryption, site) = (set.encryption.clone(), set.site.clone());
         match self.core.handle_desired(clock::since_boot(), set) {
             Ok(Acceptance::Accepted) => {
                 self.signatures.admit(generation, signed);
+                self.keys.follow(encryption.as_deref(), site.as_deref());
                 tracing::info!(%generation, vms, "accepted VM assignments");
             }
             Ok(Acceptance::Unchanged) => {}
@@ -586,7 +596,8 @@ impl Agent {
     /// uses them to catch up after it is restored from a backup.
     fn host_state(&self) -> Option<Box<HostState>> {
         let (desired, states) = self.core.resync_state()?;
-        let (inventory, desired) = (self.inventory.clone()?, desired.clone());
+        let (inventory, desired) =
+            (self.inventory.clone()?, DesiredSet { encryption: None, ..desired.clone() });
         Some(Box::new(HostState { inventory, desired, states }))
     }
 
@@ -597,13 +608,20 @@ impl Agent {
         Heartbeat { sent: Millis::from(clock::since_boot()), generation, hypervisor, summary }
     }
 
-    fn update_inventory(&mut self, DiskCapacity { disk, pools }: DiskCapacity, uplink: &Uplink) {
+    fn update_inventory(&mut self, measured: DiskCapacity, uplink: &Uplink) {
+        let DiskCapacity { disk, pools, mut encryption } = measured;
+        encryption.is_sealed = self.keys.is_sealed();
         let Some(host_info) = self.host_info.clone() else { return };
         let host_info = HostInfo { disk: host_info.disk.or(Some(disk)), pools, ..host_info };
-        self.inventory = Some(self.inventory_of(host_info, uplink));
+        self.inventory = Some(self.inventory_of(host_info, encryption, uplink));
     }
 
-    fn inventory_of(&self, host_info: HostInfo, uplink: &Uplink) -> HostInventory {
+    fn inventory_of(
+        &self,
+        host_info: HostInfo,
+        encryption: EncryptionReport,
+        uplink: &Uplink,
+    ) -> HostInventory {
         let (mut capacity, mut pools) = (
             self.config.capacity(&host_info, self.files.topology()),
             self.config.pool_capacities(&host_info),
@@ -637,6 +655,7 @@ impl Agent {
             cloud,
             is_shutting_down: self.core.is_shutting_down(),
             is_witness: self.config.witness,
+            encryption: Box::new(encryption),
         };
         HostInventory {
             trash: trash::listings(&self.trash_rx.borrow(), trash_room(&inventory)),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
 use novacron_protocol::storage::missing::TPM_STATE;
 use novacron_protocol::storage::trash::TrashUse;
@@ -21,6 +22,7 @@ use crate::backup::restore::Restorer;
 use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
 use crate::disk::{StorageError, StorageResult};
+use crate::encryption;
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::journal::signature::SignatureVerifier;
 use crate::migration::MigrationSource;
@@ -164,6 +166,9 @@ impl Executor {
                     let _hold = copier.hold_to_start(vm)?;
                     copier.vms.clear_departed(vm).map_err(|error| {
                         HypervisorError::Refused(format!("cannot update the VM's files: {error}"))
+                    })?;
+                    copier.vms.prepare_tpm_dir(vm).map_err(|error| {
+                        HypervisorError::Refused(format!("cannot encrypt the TPM state: {error}"))
                     })?;
                     let started = hypervisor.start(vm).map_err(retry_if_locked);
                     if let Err(error) = copier.vms.record_tpm(vm) {
@@ -326,6 +331,11 @@ impl Executor {
             if let Err(error) = copier.load_shared_state(&desired).await {
                 return HypervisorError::from(error).into_outcome();
             }
+            // A restore or copy may be writing to the files in the other cases.
+            if desired.origin == DiskOrigin::Image && encryption::is_required(vm) {
+                let copier = copier.clone();
+                let _ = blocking::run_long(move || encrypt_if_off(&copier, vm)).await;
+            }
             let copied = match desired.origin {
                 DiskOrigin::Image => {
                     vms.run_blocking(&desired, |vms, vm| {
@@ -408,6 +418,16 @@ impl Executor {
             }
             outcome
         });
+    }
+}
+
+/// Encrypts the files that `vm` had before its policy asked for that, unless its guest is running.
+fn encrypt_if_off(copier: &DiskCopier, vm: VmId) {
+    let dirs = copier.vms.unencrypted_dirs(vm);
+    let is_off =
+        |all: Vec<DomainInfo>| all.iter().all(|it| it.id != vm || it.state == DomainState::Off);
+    if !dirs.is_empty() && copier.hypervisor.domains().is_ok_and(is_off) {
+        VmFiles::encrypt_existing(vm, &dirs);
     }
 }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use novacron_protocol::host::PoolCapacity;
+use novacron_protocol::storage::encryption::EncryptionReport;
 use novacron_protocol::{ByteCount, Name};
 use parking_lot::Mutex;
 
@@ -34,6 +35,7 @@ pub struct DiskCapacity {
     /// Capacity of the default VM directory.
     pub disk: ByteCount,
     pub pools: BTreeMap<Name, PoolCapacity>,
+    pub encryption: EncryptionReport,
 }
 
 /// Measures disk capacity on demand. Falls back to the previous measurement if any file system that
@@ -111,7 +113,7 @@ fn measure(files: &VmFiles, migration_cache: &Path) -> io::Result<DiskCapacity> 
         Some(((*name).clone(), PoolCapacity { file_system: *number, disk: disk.ok()? }))
     };
     let rooms = pools.iter().zip(&numbers).filter_map(room).collect();
-    Ok(DiskCapacity { disk, pools: rooms })
+    Ok(DiskCapacity { disk, pools: rooms, encryption: files.encryption_report() })
 }
 
 /// Numbers the file systems of the storage pools, given their device IDs. Pools on the same file

@@ -9,6 +9,7 @@
 mod adopted;
 mod cache_mode;
 mod disks;
+mod encrypted;
 mod firmware;
 mod metadata;
 mod moved;
@@ -41,6 +42,7 @@ use novacron_protocol::{Name, VmId};
 
 use crate::blocking;
 use crate::disk::{StorageError, StorageResult, allocated_bytes};
+use crate::encryption;
 use crate::files::{self, make_dir};
 use crate::hypervisor::binding::HostBinding;
 use crate::hypervisor::incoming::IncomingDomain;
@@ -95,6 +97,8 @@ impl VmFiles {
     /// If `dir` cannot be created or that list cannot be read.
     pub fn open(data_dir: &Path, dir: PathBuf) -> io::Result<Self> {
         make_dir(&dir)?;
+        encryption::set_homes(vec![dir.clone(), dir.join(replicas::REPLICAS)]);
+        encryption::unlock(Path::new(firmware::LIBVIRT_DIR));
         let dirs = Arc::new(StoragePools::open(data_dir, dir)?);
         let volumes = VolumeStore::open(Arc::clone(&dirs));
         Ok(Self {
@@ -132,6 +136,7 @@ impl VmFiles {
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
             self.dirs.require(pool)?;
         }
+        self.check_encryption(vm)?;
         // A reinstalled host no longer knows which data disks it had, so it must assume all.
         let has_lost_records = vm.disks_created && !self.of(vm.id).is_dir();
         self.add_pools(vm.id, &pools).map_err(disk)?;
@@ -349,6 +354,7 @@ impl VmFiles {
     fn make_on(&self, vm: &DesiredVm, base: Option<(ImageFile, PathBuf)>) -> StorageResult<()> {
         let dir = self.of(vm.id);
         self.check_tpm_not_lost(vm)?;
+        self.prepare_tpm_dir(vm.id).map_err(disk)?;
         rotate_console_log(&dir.join(CONSOLE)).map_err(disk)?;
         if is_incoming(vm) && !self.shared_pools(vm).is_empty() {
             self.mark_state_current(vm)?;

@@ -26,6 +26,7 @@ use crate::backend::{self, PoolDisk, PoolKey, StorageBackend};
 use crate::blocking;
 use crate::disk::progress::RunningCopies;
 use crate::disk::{StorageError, StorageResult};
+use crate::encryption;
 
 /// The storage that holds VM disks. The pool `None` is the host's default directory.
 #[derive(Debug)]
@@ -63,7 +64,10 @@ impl HostPool {
     fn verify(&self, local: &LocalDirs) -> PoolCheck {
         let backend = self.backend.clone()?;
         match backend.dir() {
-            Some(dir) if !backend.is_shared() => local.verify(dir, &*backend).map(|()| None),
+            Some(dir) if !backend.is_shared() => local
+                .verify(dir, &*backend)
+                .inspect(|()| _ = encryption::unlock(dir))
+                .map(|()| None),
             _ => identity::verify_shared(&self.desired, &*backend).map(Some),
         }
     }
@@ -173,6 +177,7 @@ impl StoragePools {
             return self.require(pool).is_ok();
         }
         let is_mounted = self.local.is_mounted(&self.default_dir);
+        encryption::unlock(&self.default_dir);
         self.set_mounted(None, is_mounted);
         is_mounted
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use novacron_agent::control::rpc::RpcHandler;
-use novacron_agent::control::uplink::Uplink;
+use novacron_agent::control::uplink::{self, Uplink};
 use novacron_agent::disk::StorageError;
 use novacron_agent::hypervisor::workers::HypervisorWorkers;
 use novacron_agent::hypervisor::{Hypervisor, Simulated};
@@ -38,8 +38,11 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     let images = Arc::new(ImageStore::open(config.images_dir()).unwrap());
     let copier = DiskCopier::new(&hypervisor, vms, Arc::clone(&images));
     let rpc_handler = RpcHandler::new(copier, HypervisorWorkers::new(&hypervisor), queries_tx);
-    let (uplink, mut links_rx, _messages_rx) =
-        Uplink::start(identity, &config.data_dir, 0, members.list(), rpc_handler).unwrap();
+    let (uplink, mut links_rx, _messages_rx) = Uplink::start(
+        uplink::bind(&identity, 0, members.list()).unwrap(),
+        &config.data_dir,
+        rpc_handler,
+    );
     uplink.set_members(members.list());
     let waiting = images.ensure(&boot, &uplink.blobs()).await;
     assert!(matches!(waiting, Err(StorageError::Unavailable(_))), "{waiting:?}");

@@ -392,6 +392,12 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     if let Some(projects) = host.spec.projects.as_deref().and_then(rules::joined) {
         fields.push("projects", Cell::new(projects));
     }
+    if host.can_encrypt {
+        fields.push("encryption", Cell::new("available"));
+    }
+    if host.has_sealed_keys {
+        fields.push("keys", Cell::new("sealed to the TPM"));
+    }
     if let Some(taints) = rules::joined(&host.spec.taints) {
         fields.push("taints", Cell::new(taints));
     }

@@ -9,6 +9,7 @@ use novacron_protocol::power::UpsSettings;
 use novacron_protocol::scheduling::rebalance::DailyWindow;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::site::status::{HostLossTolerance, SiteHealth};
+use novacron_protocol::storage::encryption::SiteEncryption;
 use novacron_protocol::{Labels, Millis, Name};
 
 use crate::commands::host::power::parse_address;
@@ -95,6 +96,9 @@ pub(crate) struct SiteSettings {
     /// Shut down after this long on battery, or earlier if the battery is low [default: 2m]
     #[arg(long, value_name = "DURATION")]
     ups_delay: Option<Millis>,
+    /// Encrypt all VMs; with `strict`, a host boots only with another host or the control plane
+    #[arg(long, value_name = "off|on|strict")]
+    encryption: Option<SiteEncryption>,
 }
 
 impl SiteSettings {
@@ -109,6 +113,7 @@ impl SiteSettings {
         }
         spec.description = self.description.unwrap_or(spec.description.clone());
         spec.time_zone = self.time_zone.unwrap_or(spec.time_zone.clone());
+        spec.encryption = self.encryption.unwrap_or(spec.encryption);
         spec.link_caps = self.link_caps.or(spec.link_caps.take());
         spec.failover.lease = self.lease.unwrap_or(spec.failover.lease);
         spec.failover.startup_grace = self.startup_grace.unwrap_or(spec.failover.startup_grace);
@@ -224,6 +229,9 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
         .push("link caps", Cell::or_dash(spec.link_caps.as_ref()))
         .push("lease", Cell::new(spec.failover.lease))
         .push("startup grace", Cell::new(spec.failover.startup_grace));
+    if spec.encryption != SiteEncryption::Off {
+        fields.push("encryption", Cell::new(spec.encryption));
+    }
     if let Some(ups) = &spec.ups {
         fields.push("UPS", Cell::new(format!("{ups}; shutdown after {} on battery", ups.delay)));
     }

@@ -6,6 +6,7 @@
 mod alert;
 mod backup;
 mod cluster;
+mod encryption;
 mod federation;
 mod host;
 mod host_choice;

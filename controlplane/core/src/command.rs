@@ -215,9 +215,12 @@ impl Command {
             Self::Login(command) => command.version(),
             Self::Pki(command) => command.version(),
             Self::Vm(command) => command.version(),
-            Self::Key(KeyCommand::Add(_) | KeyCommand::Reseal(_) | KeyCommand::Retire { .. }) => {
-                Version::FIRST
-            }
+            Self::Key(
+                KeyCommand::Add(_)
+                | KeyCommand::Reseal(_)
+                | KeyCommand::Retire { .. }
+                | KeyCommand::CreateStorageKey(_),
+            ) => Version::FIRST,
             Self::Image(ImageCommand::Import(_) | ImageCommand::AddHolder { .. })
             | Self::Operation(
                 OperationCommand::Cancel { .. }

@@ -12,6 +12,7 @@ mod cluster_move;
 mod cost;
 pub mod credentials;
 mod digest;
+pub(crate) mod encryption;
 pub mod group;
 mod host_authority;
 mod idempotency;
@@ -63,6 +64,7 @@ pub(crate) use self::site::TakeoverNews;
 use crate::audit::AuditLog;
 use crate::command::RequestKey;
 use crate::outcome::ApplyResult;
+use crate::resources::ResourceId;
 use crate::resources::alert::AlertState;
 use crate::resources::backup::schedule::ScheduleActivity;
 use crate::resources::cluster::Disarmed;
@@ -88,6 +90,7 @@ use crate::resources::vm::cluster_move::FinishedMove;
 use crate::resources::vm::replica::Replica;
 use crate::resources::vm::{ObservedState, Vm, VmKey};
 use crate::resources::{Kind, Resources};
+use crate::state::encryption::StorageKeyLedger;
 use crate::store::{DEFAULT_PROJECT, Store};
 
 /// All data that the members replicate with Raft.
@@ -139,6 +142,11 @@ pub struct State {
     pub(crate) sites: SiteLedger,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) backup_keys: BackupKeyLedger,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) storage_keys: StorageKeyLedger,
+    /// The user who last saved each object that goes on acting by itself. A schedule has its author in its spec.
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) authors: OrdMap<ResourceId, (UserId, Name)>,
 }
 
 /// The id and name given to the cluster at initialisation.
@@ -507,6 +515,7 @@ impl State {
         replicas.sort_unstable_by_key(|replica| replica.vm);
         replicas.dedup();
         Some(Self::fit_firewall(DesiredSet {
+            encryption: self.desired_encryption(host, &vms, &replicas),
             generation,
             disarmed,
             enrolments: self.partner_enrolments(&vms, &replicas),

@@ -48,11 +48,13 @@ use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::repository_relay::RepositoryRelay;
 use crate::rpc::sessions::{ClusterInfo, MetricsServices, SessionServer};
 use crate::rpc::site_links::SiteLinks;
+use crate::secrets::identity_files;
 use crate::secrets::{Keyring, KeyringError};
 use crate::tasks::LeaderTasks;
 use crate::tasks::alert::AlertService;
 use crate::tasks::forecast::ForecastService;
 use crate::tasks::group::GroupService;
+use crate::tasks::key_rotation::KeyRotation;
 use crate::tasks::maintenance::MaintenanceContext;
 use crate::tasks::power_saving::PowerSaver;
 use crate::tasks::rebalance::RebalanceService;
@@ -152,6 +154,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     // Open the Raft log before writing any file. If the log is locked or has an unsupported format,
     // startup then fails without changing the data directory.
     let store = SegmentStore::open(&bootstrap::log_path(&dir))?;
+    Box::pin(identity_files::protect(&config)).await?;
     // Run Raft and the QUIC connections to other members on the same thread. An incoming Raft
     // message can then be handled without waking another thread.
     let raft_runtime = threads::start_runtime("raft", 1).map_err(MemberError::Thread)?;
@@ -204,6 +207,12 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         clock,
     );
     tokio::spawn(tasks.clone().run(upgrades.clone()));
+    tokio::spawn(tasks.clone().run(KeyRotation::new(
+        &config,
+        cluster.clone(),
+        keyring.clone(),
+        clock,
+    )));
     let drill_endpoint = config.chaos.enabled.then(|| endpoint.clone());
     let (foreign_sessions_tx, foreign_sessions) = mpsc::channel(PEERS_MAX);
     let sessions = Arc::new(SessionServer {

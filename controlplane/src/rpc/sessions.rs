@@ -32,6 +32,7 @@ use tokio::sync::{Semaphore, SetOnce, mpsc, watch};
 use crate::audit::AuditArchive;
 use crate::blobs::BlobStore;
 use crate::cluster::ClusterHandle;
+use crate::cluster::Consistency;
 use crate::cluster::audit::Auditor;
 use crate::leader::{AgentEvent, AgentMessage};
 use crate::peers::PeerSessions;
@@ -414,6 +415,17 @@ impl SessionServer {
             }
             (CallRequest::RepositoryKey { repository, scope }, Peer::Host(host)) => {
                 Box::pin(self.repositories.key(host, repository, scope)).await
+            }
+            (CallRequest::StorageKeys, Peer::Host(host)) => {
+                // A member that lags would say that there are none.
+                let keys = match self.cluster.read(Consistency::Linearizable).await {
+                    Ok(read) => self.keyring.storage_keys(&read.state, host),
+                    Err(error) => Err(error.into()),
+                };
+                keys.map_or_else(
+                    |it| reject(CallRejection::Unavailable(it.to_string())),
+                    CallResponse::Keys,
+                )
             }
             (CallRequest::ScheduleRuns(reports), Peer::Host(host)) => {
                 let command = Command::Schedule(ScheduleCommand::Report { host, reports });

@@ -22,6 +22,8 @@ pub enum KeyringError {
     File { path: PathBuf, error: io::Error },
     #[error("the key file {} lacks the root key of data key {key}", path.display())]
     RootMissing { path: PathBuf, key: u32 },
+    #[error("the key file {} lacks the root key that encrypts this member's identity and the CA key", .0.display())]
+    IdentityLocked(PathBuf),
     #[error("cannot use Vault: {0}")]
     Vault(String),
     #[error("only {stored} of {voters} voters stored the root key; a majority is required")]

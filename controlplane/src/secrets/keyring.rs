@@ -7,11 +7,13 @@ use std::time::Duration;
 use novacron_controlplane_core::command::{KeyCommand, RepositoryCommand};
 use novacron_controlplane_core::controllers::locked_keys::LockedKeys;
 use novacron_controlplane_core::resources::backup::repository::Repository;
+use novacron_controlplane_core::resources::identity::login::AccessTokenKey;
 use novacron_controlplane_core::resources::identity::secret::DataKey;
 use novacron_controlplane_core::state::sealed::SealPurpose;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::Clock;
-use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
+use novacron_encryption::{decrypt, encrypt, generate_key};
+use novacron_protocol::ObjectId;
 use novacron_protocol::backup::keys::KeyScope;
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
@@ -23,7 +25,10 @@ use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::site::SitePeer;
 use novacron_protocol::{Digest, HostId, MemberId};
 use novacron_repository::access::derive_host_keys;
+use ring::rand::SystemRandom;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use tokio::sync::watch;
+use uuid::Uuid;
 
 use super::error::KeyringError;
 use super::root::RootKeys;
@@ -259,6 +264,16 @@ impl Keyring {
         Ok(DataKey { id: state.next_key_id(), fingerprint, wrapped, created_at })
     }
 
+    /// Generates a key that signs access tokens, and encrypts its private half.
+    pub(crate) async fn generate_signing_key(&self) -> Result<AccessTokenKey, KeyringError> {
+        let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
+            .map_err(|_| KeyringError::Invalid)?;
+        let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).map_err(|_| KeyringError::Invalid)?;
+        let public = pair.public_key().as_ref().try_into().map_err(|_| KeyringError::Invalid)?;
+        let private = self.seal(SealPurpose::SigningKey, pkcs8.as_ref()).await?;
+        Ok(AccessTokenKey { id: ObjectId::from_uuid(Uuid::now_v7()), public, private })
+    }
+
     /// Waits a few seconds until the current data key, if the cluster has one, is unlocked.
     pub(crate) async fn wait_for_current_key(&self) -> Result<(), KeyringError> {
         let Some(key) = self.cluster.state().current_key().cloned() else { return Ok(()) };
@@ -299,7 +314,7 @@ impl Keyring {
     }
 
     /// Proposes a command and waits until this member has applied it.
-    pub(super) async fn propose(&self, command: impl Into<Command>) -> Result<(), KeyringError> {
+    pub(crate) async fn propose(&self, command: impl Into<Command>) -> Result<(), KeyringError> {
         let envelope = Envelope::system(self.clock.timestamp(), command.into());
         let written = self.cluster.propose(envelope).await?;
         self.cluster.state_after(written.index).await?;

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::identity::secret::{DataKey, WrappedKey};
 use novacron_controlplane_core::resources::member::MemberRole;
-use novacron_daemon::encryption::{decrypt, encrypt, generate_key};
+use novacron_encryption::{decrypt, encrypt, generate_key};
 use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};

@@ -76,6 +76,7 @@ impl Keyring {
     }
 
     async fn lead(&self) {
+        let mut reviewed = None;
         loop {
             sleep(POLL_INTERVAL).await;
             if !self.cluster.status().ready {
@@ -84,6 +85,14 @@ impl Keyring {
             let state = self.cluster.state();
             if let Err(error) = self.copy_roots(&state).await {
                 tracing::warn!(%error, "cannot copy the root keys to a joining member");
+            }
+            if state.storage_master_key().is_none()
+                && reviewed.replace(state.applied()) != Some(state.applied())
+                && state.has_encryption_policy()
+                && let Err(error) = Box::pin(self.create_storage_key()).await
+            {
+                tracing::warn!(%error, "cannot create the hosts' storage keys yet");
+                reviewed = None;
             }
             if state.data_keys().count() > 1
                 && let Err(error) = self.finish_rotation(&state).await

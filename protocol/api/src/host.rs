@@ -181,6 +181,12 @@ pub struct HostView {
     /// Whether the host is a witness host, which only votes and runs no VMs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_witness: bool,
+    /// Whether the host can encrypt the VMs in its default directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_encrypt: bool,
+    /// Whether the host's keys are sealed to a TPM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_sealed_keys: bool,
     /// Number of VMs placed on the host.
     pub vms: u32,
 }

@@ -6,6 +6,7 @@ use novacron_protocol::backup::restore::RestoreView;
 use novacron_protocol::federation::migration::ClusterMigrationView;
 use novacron_protocol::network::status::PortView;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
+use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::storage::missing::{DiskSource, MissingDisks};
 use novacron_protocol::vm::{PlatformPin, TargetState, VmSpec, VmState, VmStatus};
 use novacron_protocol::{ByteCount, HostRef, Labels, Name, UtcTime, VmId};
@@ -150,6 +151,9 @@ pub struct VmView {
     /// Why an HA VM would not restart by itself if its host failed now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unprotected: Option<String>,
+    /// Absent if the VM's files are not encrypted, and no policy asks for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<VmEncryption>,
     /// Status of the VM's disk replica, if one exists or is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaView>,

@@ -25,6 +25,9 @@ pub struct ProjectSpec {
     /// API requests per second that each member accepts for this project; `null` for the member's
     /// configured limit.
     pub requests_per_second: Option<u32>,
+    /// Whether hosts must encrypt the files of the project's VMs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub encrypt: bool,
 }
 
 /// Upper limits on a project's usage. `null` means unlimited.

@@ -26,7 +26,7 @@ impl Sealed {
 }
 
 /// A 256-bit encryption key. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq, Encode, Decode, derive_more::Debug)]
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, derive_more::Debug)]
 #[debug("SymmetricKey(..)")]
 pub struct SymmetricKey(pub [u8; 32]);
 

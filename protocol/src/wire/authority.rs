@@ -70,6 +70,8 @@ authority! {
         RepositoryObject => Members,
             "Reads the encrypted backups whose key it has, and adds to those of its site. Deletes and replaces none";
         RepositoryKey => Members, "The key of a backup from which one of its VMs is being restored";
+        StorageKeys => Members, "The keys of its own disks";
+        UnlockKey => Hosts, "The key that unlocks it, which the other hosts of its site keep";
         ScheduleRuns => Members, "The scheduled runs of VMs that have been on it";
         PrepareMigration | ConfirmMigration | ConsoleHistory | Nvram | SnapshotData | MigrationCache | CacheExtension
             | MemoryConsumed | MultifdConsumed | AwaitTransfer => Hosts, "The VM that it is migrating to that host";

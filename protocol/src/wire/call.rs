@@ -205,6 +205,10 @@ pub enum CallRequest {
     RepositoryObject(Box<ObjectRequest>),
     /// Asks a member for the key of a scope from which one of the caller's VMs is being restored.
     RepositoryKey { repository: crate::ObjectId, scope: KeyScope },
+    /// Asks a member for the caller's storage keys, oldest first. The response is `Keys`.
+    StorageKeys,
+    /// Asks another host of the site for the key that unlocks the caller. The response is `Keys`.
+    UnlockKey,
 }
 
 /// Whether a migration destination is ready to receive a VM.

@@ -20,6 +20,7 @@ use crate::schedule::DesiredSchedule;
 use crate::scheduling::cloud::{CloudPolicy, DesiredCloud};
 use crate::scheduling::dedicated::DedicatedAssignment;
 use crate::storage::disk_move::{DiskMove, DiskMoveOutcome};
+use crate::storage::encryption::DesiredEncryption;
 use crate::storage::image::{ImageBoot, ImageFile};
 use crate::storage::missing::DiskIds;
 use crate::storage::pool::DesiredPool;
@@ -204,6 +205,8 @@ pub struct DesiredSet {
     /// schedules and repositories of this set cover them too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub standby: Vec<DesiredVm>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Box<DesiredEncryption>>,
     /// Counts the changes that the agent has made to its copy of the set, to follow takeovers.
     #[serde(skip)]
     pub local_changes: u64,

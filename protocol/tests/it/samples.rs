@@ -598,6 +598,8 @@ samples!(request: CallRequest {
         key: "backups/a".to_owned(),
         action: ObjectAction::Delete,
     })),
+    "storage-keys": CallRequest::StorageKeys => CallRequest::StorageKeys,
+    "unlock-key": CallRequest::UnlockKey => CallRequest::UnlockKey,
     "repository-key": CallRequest::RepositoryKey { .. } =>
         CallRequest::RepositoryKey { repository: values::backup_report().request.repository, scope: KeyScope::Unscoped },
     "shut-down-host": CallRequest::ShutDownHost => CallRequest::ShutDownHost,

@@ -3,7 +3,6 @@
 pub mod attempt;
 pub mod clock;
 pub mod config;
-pub mod encryption;
 pub mod log;
 pub mod systemd;
 pub mod trace;

@@ -33,6 +33,8 @@ pub struct Host {
     cli: PathBuf,
     config: PathBuf,
     data: PathBuf,
+    /// Set if the agent's and libvirt's files are on a disk of their own.
+    disk: Option<PathBuf>,
 }
 
 impl Host {
@@ -54,6 +56,10 @@ impl Host {
         let space = HostNamespace::create(net, &dir, &cache)?;
         let config = dir.join("agent.toml");
         fs::write(&config, agent_config(number, &data, hypervisor))?;
+        if Path::new("/dev/tpmrm0").exists() {
+            // Tests read the hosts' keys, and must leave this machine's TPM alone.
+            fs::write(&config, format!("tpm = \"none\"\n{}", fs::read_to_string(&config)?))?;
+        }
         let daemon = |command: &str, log: &str| {
             let mut argv = space.entry()?;
             let run = [&binaries.agent, Path::new(command), Path::new("--config"), &config];
@@ -67,7 +73,18 @@ impl Host {
             agent.set_env("LIBGUESTFS_PATH", appliance.trim());
         }
         let (binary, cli) = (binaries.agent.clone(), binaries.cli.clone());
-        Ok(Self { number, space, libvirtd: None, agent, network, binary, cli, config, data })
+        Ok(Self {
+            number,
+            space,
+            libvirtd: None,
+            agent,
+            network,
+            binary,
+            cli,
+            config,
+            data,
+            disk: None,
+        })
     }
 
     /// Starts the host's libvirtd, configuring it on first use.
@@ -214,11 +231,60 @@ impl Host {
     /// # Errors
     /// If a daemon fails to start.
     pub fn power_on(&mut self) -> Result<()> {
+        if self.disk.is_some() {
+            // Like a reboot, this makes the kernel and the agent forget their keys.
+            wait::for_true("the disk to be unused", Duration::from_secs(20), || {
+                self.unmount_disk().map(|()| true)
+            })?;
+            self.space.shell("rm -f /run/novacron/unlock.key")?;
+            self.mount_disk()?;
+        }
         if self.has_networks() {
             self.network.start()?;
         }
         self.start_libvirtd()?;
         self.agent.start()
+    }
+
+    /// Puts the files of the agent and libvirt on a new disk that can encrypt, and returns its image file.
+    /// Call this before the host starts.
+    ///
+    /// # Errors
+    /// If the disk cannot be created or mounted.
+    pub fn use_own_disk(&mut self, size: &str) -> Result<PathBuf> {
+        let disk = self.space.dir().join("disk.raw");
+        process::run("mkfs.ext4", &["-q", "-O", "encrypt", &disk.to_string_lossy(), size])?;
+        self.disk = Some(disk.clone());
+        self.mount_disk()?;
+        self.data = self.space.outside_path(&self.data)?;
+        Ok(disk)
+    }
+
+    fn mount_disk(&self) -> Result<()> {
+        let dir = self.space.dir().display();
+        let script = format!(
+            "cd '{dir}'; mount -o loop disk.raw agent; mkdir -p agent/libvirt; mount --bind agent/libvirt /var/lib/libvirt"
+        );
+        self.space.shell(&script).map(drop)
+    }
+
+    fn unmount_disk(&self) -> Result<()> {
+        let dir = self.space.dir().display();
+        let script = format!(
+            "cd '{dir}'; [ ! /var/lib/libvirt -ef agent/libvirt ] || umount /var/lib/libvirt; umount agent"
+        );
+        self.space.shell(&script).map(drop)
+    }
+
+    /// Sets `tpm` in the configuration, for the agent's next start.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn set_tpm(&self, device: &str) -> Result<()> {
+        let old = fs::read_to_string(&self.config)?;
+        let kept =
+            String::from_iter(old.split_inclusive('\n').filter(|it| !it.starts_with("tpm ")));
+        Ok(fs::write(&self.config, format!("tpm = \"{device}\"\n{kept}"))?)
     }
 
     fn has_networks(&self) -> bool {

@@ -164,6 +164,15 @@ impl HostNamespace {
         Ok(Self { net, dir: dir.to_owned(), holder })
     }
 
+    /// Returns a path by which other processes reach what this host has mounted at `path`.
+    ///
+    /// # Errors
+    /// If the process that holds the host's mount namespace is gone.
+    pub fn outside_path(&self, path: &Path) -> Result<PathBuf> {
+        let pid = self.holder.pid().context("the host's mounts are gone")?;
+        Ok(format!("/proc/{pid}/root{}", path.display()).into())
+    }
+
     /// Returns the command prefix that runs a program on this host without forking.
     ///
     /// # Errors

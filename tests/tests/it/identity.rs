@@ -2,6 +2,7 @@
 
 mod cli_login;
 mod host_authority;
+mod keys;
 mod login;
 mod pki;
 mod quotas;

@@ -5,6 +5,7 @@ mod conformance;
 pub(crate) mod copies;
 mod counter;
 mod disk_full;
+mod encryption;
 mod failover;
 mod guest;
 mod moves;

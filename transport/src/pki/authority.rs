@@ -52,6 +52,9 @@ pub enum AuthorityError {
 }
 
 impl ClusterAuthority {
+    /// The file that holds the CA key.
+    pub const FILE: &str = FILE_NAME;
+
     /// Generates the CA of a new cluster.
     ///
     /// # Errors

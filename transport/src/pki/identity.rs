@@ -60,6 +60,9 @@ pub enum IdentityError {
 }
 
 impl Identity {
+    /// The files that hold a private key of the node.
+    pub const FILES: [&str; 2] = [FILE_NAME, key_request::FILE_NAME];
+
     /// Builds an identity from a key (PKCS #8 DER), its certificate and the CA certificate (DER).
     /// An expired certificate is accepted here; peers reject it with a clear reason.
     ///

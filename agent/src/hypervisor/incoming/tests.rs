@@ -1,3 +1,5 @@
+//! Tests what a migration's source can and cannot put into a domain.
+
 use novacron_protocol::vm::{HardwareVersion, NicModel};
 
 use super::*;

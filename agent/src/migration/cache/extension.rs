@@ -15,6 +15,7 @@ use std::sync::{Mutex, OnceLock};
 use bytes::{Buf as _, BytesMut};
 use novacron_hde::delta::{ChunkHasher, ChunkIndex, PAGE_BYTES};
 use novacron_hde::limits::EXTENSION_PAGES_MAX;
+use novacron_protocol::VmId;
 use novacron_transport::{ChannelReader, ChannelWriter, SessionError};
 use tokio::sync::watch;
 
@@ -25,6 +26,7 @@ use super::{LargeFile, MODE, MigrationCache};
 #[derive(Debug)]
 pub(super) struct CacheExtension {
     migration_cache: MigrationCache,
+    vm: VmId,
     hasher: ChunkHasher,
     /// Temporary file for the pages cached during this migration. It is unlinked right after
     /// creation, so that an agent crash leaves no file behind.
@@ -43,6 +45,7 @@ impl CacheExtension {
     /// `entry_bytes` is the total size of those pages, and `hasher` must be their hash function.
     pub(super) fn new(
         migration_cache: &MigrationCache,
+        vm: VmId,
         entry_bytes: u64,
         hasher: ChunkHasher,
     ) -> Self {
@@ -50,6 +53,7 @@ impl CacheExtension {
             migration_cache.bytes_max.0.saturating_sub(entry_bytes) / PAGE_BYTES as u64;
         Self {
             migration_cache: migration_cache.clone(),
+            vm,
             hasher,
             file: OnceLock::new(),
             pages_left: Mutex::new(pages_left.min(EXTENSION_PAGES_MAX as u64) as usize),
@@ -100,9 +104,14 @@ impl CacheExtension {
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
-        let path = self.migration_cache.temp_path();
-        let file =
-            File::options().read(true).write(true).create_new(true).mode(MODE).open(&path)?;
+        let path = self.migration_cache.create_temp(self.vm)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(MODE)
+            .open(&path)?;
         fs::remove_file(path)?;
         Ok(self.file.get_or_init(|| file.into()))
     }
@@ -145,7 +154,12 @@ mod tests {
     fn with_capacity(pages: usize, dir: &tempfile::TempDir) -> CacheExtension {
         let bytes_max = ByteCount(((pages + 1) * PAGE_BYTES) as u64);
         let migration_cache = MigrationCache::open(dir.path().to_owned(), bytes_max);
-        CacheExtension::new(&migration_cache, PAGE_BYTES as u64, BaseSignature::none().hasher())
+        CacheExtension::new(
+            &migration_cache,
+            crate::testing::vm_id(1),
+            PAGE_BYTES as u64,
+            BaseSignature::none().hasher(),
+        )
     }
 
     #[test]

@@ -11,6 +11,7 @@ use rustix::fs::{Mode, OFlags};
 use super::VmFiles;
 use super::metadata::POOLS;
 use crate::disk::StorageResult;
+use crate::encryption;
 use crate::storage::images::ImageStore;
 use crate::storage::pools::token_key;
 
@@ -32,7 +33,8 @@ impl VmFiles {
         {
             return Ok(set);
         }
-        if vm.hardware_version() < HardwareVersion::V2 {
+        // The kernel encrypts in the page cache, and would block QEMU's native I/O to do so.
+        if vm.hardware_version() < HardwareVersion::V2 || encryption::applies_to(vm.id) {
             return Ok(DiskCache::Writeback);
         }
         // The disk may not exist yet, so test another file on its file system.

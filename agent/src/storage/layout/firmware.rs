@@ -17,6 +17,8 @@ use super::{NVRAM, SNAPSHOTS, VmFiles, disk, is_incoming};
 use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, Fsync};
 
+/// Holds the TPM state and the saved memory of guests.
+pub(super) const LIBVIRT_DIR: &str = "/var/lib/libvirt";
 /// Directory in which libvirt keeps the swtpm state of each domain, by UUID.
 pub(super) const SWTPM_DIR: &str = "/var/lib/libvirt/swtpm";
 /// Marks a VM whose TPM has had state. A reinstallation that spares the VM's directory loses that state.
@@ -177,6 +179,7 @@ impl VmFiles {
 
     /// Writes the TPM state. libvirt gives the file to swtpm's user when the VM starts.
     pub(crate) fn save_tpm(&self, vm: VmId, state: &[u8]) -> io::Result<()> {
+        self.prepare_tpm_dir(vm)?;
         write(&self.tpm_file(vm), state)
     }
 

@@ -78,6 +78,12 @@ pub(crate) struct ProjectSettings {
     /// Override the members' rate limit for API requests in this project
     #[arg(long, value_name = "COUNT|none")]
     requests_per_second: Option<OptionalLimit<u32>>,
+    /// Encrypt the files of the project's VMs on their hosts
+    #[arg(long)]
+    encrypt: bool,
+    /// No longer require encryption; existing files stay encrypted
+    #[arg(long, conflicts_with = "encrypt")]
+    no_encrypt: bool,
 }
 
 /// A limit on the command line, which the word `none` removes.
@@ -101,6 +107,7 @@ impl ProjectSettings {
         spec.quota.disk = self.disk.map_or(spec.quota.disk, |limit| limit.0);
         spec.quota.backups = self.backups.map_or(spec.quota.backups, |limit| limit.0);
         spec.quota.objects = self.objects.map_or(spec.quota.objects, |limit| limit.0);
+        spec.encrypt = (spec.encrypt || self.encrypt) && !self.no_encrypt;
         spec.requests_per_second =
             self.requests_per_second.map_or(spec.requests_per_second, |limit| limit.0);
         spec
@@ -178,6 +185,7 @@ fn show(invocation: &Invocation, ProjectView { meta, spec, usage }: &ProjectView
         .push("disk", used(usage.disk, spec.quota.disk))
         .push("backups", used(usage.backups, spec.quota.backups))
         .push("objects", used(usage.objects, spec.quota.objects))
+        .push("encryption", Cell::new(if spec.encrypt { "on" } else { "off" }))
         .push("requests per second", Cell::or_dash(spec.requests_per_second));
     invocation.output.fields(&fields)
 }

@@ -8,6 +8,7 @@ use novacron_api::resource::{SpecChange, UpdatePlan};
 use novacron_api::vm::{
     HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmView,
 };
+use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::vm::{
     ChangeEffect, GuestIdentity, Nic, OnHostShutdown, OsProfile, VmStatus,
 };
@@ -218,6 +219,10 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
     }
     if let Some(standby) = &vm.standby {
         fields.push("standby host", Cell::new(standby));
+    }
+    if let Some(encryption) = vm.encryption {
+        let tone = if encryption == VmEncryption::Pending { Tone::Warn } else { Tone::Plain };
+        fields.push("encryption", Cell::toned(encryption, tone));
     }
     if let Some(cause) = &vm.unprotected {
         fields.push("unprotected", Cell::toned(cause, Tone::Warn));

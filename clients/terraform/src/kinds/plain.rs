@@ -16,6 +16,7 @@ pub const PROJECT: Kind = Kind {
     spec: &[
         defaulted("description", Text, r#""""#),
         optional("requests_per_second", Number),
+        defaulted("encrypt", Bool, "false"),
         optional("quota", Section(QUOTA)),
     ],
     immutable: &["/name"],
@@ -125,6 +126,7 @@ pub const SITE: Kind = Kind {
         defaulted("maintenance_windows", List(&Text), "[]")
             .note("Local periods for automatic rebalancing, each as `HH:MM-HH:MM`."),
         optional("link_caps", Text),
+        defaulted("encryption", Text, r#""off""#),
         optional("failover", Section(FAILOVER)),
     ],
     immutable: &["/name"],

@@ -14,6 +14,7 @@ use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::limits::{HOST_PROJECTS_MAX, TAINTS_MAX};
 use novacron_protocol::scheduling::rules::Taint;
 use novacron_protocol::site::SITE_LABEL;
+use novacron_protocol::storage::encryption::SiteEncryption;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Generation, HostId, Name};
 
@@ -41,6 +42,10 @@ impl Lifecycle for HostSpec {
         if is_moved {
             site.iter().try_for_each(|site| tx.require_site(site))?;
             tx.check_may_leave_site(old)?;
+            let to = site.as_ref().and_then(|site| tx.site(site.as_str()));
+            if to.is_some_and(|it| it.spec.encryption != SiteEncryption::Off) {
+                tx.check_can_encrypt_all(old)?;
+            }
         }
         let (is_relabelled, has_new_projects) =
             (labels != old.spec.labels, projects != old.spec.projects);

@@ -7,6 +7,7 @@ use novacron_protocol::identity::project::QuotaUsage;
 use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::ResourceKind;
+use crate::resources::actor::Actor;
 use crate::resources::event::EventKind;
 use crate::resources::{AnyManifest, Kind, ResourceId, registry};
 use crate::store::{Manifest, Metadata, Object};
@@ -89,7 +90,7 @@ impl Transaction<'_> {
                 &format_args!("{} {}", S::NOUN, new.name),
             )?;
         }
-        S::create(self, new)
+        S::create(self, new).inspect(|_| self.record_author(S::resource_id(new.id)))
     }
 
     fn run_update<S: Lifecycle>(
@@ -103,13 +104,24 @@ impl Transaction<'_> {
             let message = format!("cannot rename or move {old}");
             return Err(Rejection::invalid("name", message));
         }
-        S::update(self, &old, new)
+        S::update(self, &old, new).inspect(|_| self.record_author(S::resource_id(new.id)))
     }
 
     fn run_delete<S: Lifecycle>(&mut self, object: &Object<S>) -> ApplyResult {
         check_supported::<S>()?;
         self.check_unused(object)?;
         S::delete(self, object)
+            .inspect(|_| _ = self.authors.remove(&S::resource_id(object.meta.id)))
+    }
+
+    fn record_author(&mut self, object: ResourceId) {
+        use ResourceKind::{InstanceGroup, Receiver, RecoveryPlan, Silence};
+        if let Actor::User { id, name } = self.actor
+            && matches!(object.kind(), InstanceGroup | Receiver | RecoveryPlan | Silence)
+            && !self.is_from_0_2
+        {
+            self.authors.insert(object, (*id, name.clone()));
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use novacron_protocol::site::register::{Proposal, Register};
 use novacron_protocol::site::{DEFAULT_SITE, SiteSpec};
+use novacron_protocol::storage::encryption::SiteEncryption;
 use novacron_protocol::storage::trash::derived_id;
 use novacron_protocol::wire::site::{LeaseReport, SiteEvent, SiteEventKind};
 use novacron_protocol::{HostId, Name, ObjectId, Timestamp, UtcTime};
@@ -30,11 +31,19 @@ use crate::store::{Manifest, Spec as _};
 impl Lifecycle for SiteSpec {
     fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
         check(&new.spec)?;
+        // The default site has hosts before it is stored.
+        if new.spec.encryption != SiteEncryption::Off {
+            tx.resources.sites.check_new(new)?;
+            tx.change_site_encryption(&new.name, new.spec.encryption)?;
+        }
         tx.create(new, format!("site {} created", new.name))
     }
 
     fn update(tx: &mut Transaction<'_>, old: &Site, new: &Manifest<Self>) -> ApplyResult {
         check(&new.spec)?;
+        if old.spec.encryption != new.spec.encryption {
+            tx.change_site_encryption(&new.name, new.spec.encryption)?;
+        }
         Ok(tx.replace(old, new, format!("{old} updated")))
     }
 
@@ -44,6 +53,9 @@ impl Lifecycle for SiteSpec {
             return Err(conflict!(
                 "cannot delete {site}: it has {host}; move or delete its hosts first"
             ));
+        }
+        if site.spec.encryption != SiteEncryption::Off {
+            tx.change_site_encryption(&site.meta.name, SiteEncryption::Off)?;
         }
         tx.resources.tokens.remove_where(|token| token.spec.site.as_ref() == Some(&site.meta.name));
         tx.resources.site_credentials.remove_where(|it| it.spec.site == site.meta.name);

@@ -16,6 +16,8 @@ pub enum KeyCommand {
     Reseal(Vec<ResealedValue>),
     /// Removes a key that is not current and encrypts no value.
     Retire { key: u32 },
+    /// Stores the key from which the hosts' storage keys derive, unless there is one.
+    CreateStorageKey(Sealed),
 }
 
 /// A stored value, encrypted again with a newer key.

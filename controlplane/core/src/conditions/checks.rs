@@ -1,15 +1,19 @@
 //! The checks behind the table of conditions. Each describes a resource that is in its condition.
 
 use novacron_protocol::backup::catalog::BackupState;
+use novacron_protocol::federation::recovery::RecoveryPlanSpec;
 use novacron_protocol::group::InstanceHealth;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::network::NetworkSpec;
+use novacron_protocol::storage::encryption::{SiteEncryption, VmEncryption};
 use novacron_protocol::storage::missing::name_disks;
 use novacron_protocol::vm::{TargetState, VmState, VmStatus};
 use novacron_protocol::{Millis, UtcTime};
 
 use super::{Condition, Survey};
 use crate::constraints::rules::violations_of;
+use crate::resources::Kind;
+use crate::resources::alert::{ReceiverSpec, SilenceSpec};
 use crate::resources::backup::catalog::Backup;
 use crate::resources::backup::repository::Repository;
 use crate::resources::federation::recovery::RecoveryPlan;
@@ -18,10 +22,13 @@ use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
 use crate::resources::pool::StoragePool;
 use crate::resources::scheduling::group::InstanceGroup;
+use crate::resources::scheduling::group::InstanceGroupSpec;
 use crate::resources::vm::{ObservedState, Vm};
 use crate::state::State;
 use crate::store::Object;
 
+/// Time in which a host reports the files of a VM that it has just started.
+const ENCRYPTION_GRACE: Millis = Millis(2 * 60_000);
 /// Maximum number of stray instances in one message.
 const INSTANCES_MAX: usize = 5;
 /// Time that a transfer may take beyond two intervals before a replica counts as stale.
@@ -64,6 +71,19 @@ pub(super) fn host_labels_unassigned(_: &Survey<'_>, host: &Host) -> Option<Stri
     let pairs = Vec::from_iter(unassigned.map(|(key, value)| format!("{key}={value}")));
     (!pairs.is_empty())
         .then(|| format!("{host} reports labels that have no effect: {}", pairs.join(", ")))
+}
+
+pub(super) fn host_keys_unsealed(survey: &Survey<'_>, host: &Host) -> Option<String> {
+    let report = host.encryption().filter(|it| !it.is_sealed && !it.vms.is_empty());
+    (report.is_some() && survey.state.site_encryption(host) != SiteEncryption::Strict)
+        .then(|| format!("{host} keeps the keys of its encrypted VMs on its own disk"))
+}
+
+pub(super) fn vm_not_encrypted(Survey { state, now, .. }: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let has_settled =
+        vm.status.seen.as_ref().is_some_and(|seen| seen.at + ENCRYPTION_GRACE <= *now);
+    (has_settled && state.encryption_of(vm) == Some(VmEncryption::Pending))
+        .then(|| format!("{vm} must be encrypted, but still has files that are not"))
 }
 
 pub(super) fn host_without_lease(_: &Survey<'_>, host: &Host) -> Option<String> {
@@ -322,4 +342,25 @@ pub(super) fn overdue_backups(survey: &Survey<'_>) -> Vec<Condition> {
 
 pub(super) fn backup_damaged(_: &Survey<'_>, backup: &Backup) -> Option<String> {
     (backup.state() == BackupState::Damaged).then(|| format!("{backup} is damaged"))
+}
+
+/// These objects keep working, because stopping them when someone leaves would cause an outage.
+pub(super) fn absent_authors(Survey { state, .. }: &Survey<'_>) -> Vec<Condition> {
+    fn of_kind<S: Kind>(state: &State) -> impl Iterator<Item = Condition> {
+        state.store::<S>().iter().filter_map(|object| {
+            let (id, name) = state.authors.get(&S::resource_id(object.meta.id))?;
+            let is_gone = state.user(*id).is_none_or(|user| user.spec.disabled);
+            is_gone.then(|| {
+                Condition::of(
+                    object,
+                    format!("{object} was last saved by {name}, who is disabled or deleted"),
+                )
+            })
+        })
+    }
+    let alerts = of_kind::<ReceiverSpec>(state).chain(of_kind::<SilenceSpec>(state));
+    alerts
+        .chain(of_kind::<InstanceGroupSpec>(state))
+        .chain(of_kind::<RecoveryPlanSpec>(state))
+        .collect()
 }

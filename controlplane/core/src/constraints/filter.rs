@@ -36,6 +36,8 @@ pub enum FilterReason {
     ShuttingDown,
     #[error("it is reserved for other projects")]
     OtherProjects,
+    #[error("the VM must be encrypted, which needs a local ext4 file system with the feature `encrypt`{}", in_pool(.0))]
+    CannotEncrypt(Option<Name>),
     #[error("it is a witness host")]
     WitnessHost,
     #[error("its agent has not reported an inventory")]
@@ -181,6 +183,7 @@ fn reasons_against_host(
     let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
     reasons.extend(cloud::launch_conflicts(state, vm, host).into_iter().map(FilterReason::Cloud));
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
+    reasons.extend(encryption_conflict(state, vm, host));
     reasons.extend(rules.reasons(host).map(FilterReason::Rule));
     let used = host.status.allocated.desired_set_bytes;
     reasons.extend(network::excess(state, vm, host, used).map(FilterReason::Network));
@@ -262,6 +265,7 @@ pub(crate) fn reasons_against_destination(
     }
     let mut reasons = common_reasons(vm, host, &host.status.allocated);
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
+    reasons.extend(encryption_conflict(state, vm, host));
     reasons.extend(rules.reasons(host).map(FilterReason::Rule));
     let used = host.status.allocated.desired_set_bytes;
     reasons.extend(network::excess(state, vm, host, used).map(FilterReason::Network));
@@ -293,6 +297,7 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
     // A reboot is no reason to copy the disks again to another host.
     reasons.retain(|reason| known.is_none() || *reason != FilterReason::ShuttingDown);
     reasons.extend(dedicated::shortage_if_empty(&vm.spec, host).map(FilterReason::Dedicated));
+    reasons.extend(encryption_conflict(state, vm, host));
     if vm.hosts().any(|its| its == host.meta.id) {
         reasons.insert(0, FilterReason::CurrentHost);
     }
@@ -318,12 +323,18 @@ pub(crate) fn reasons_against_growth(
     before: &ResourceUsage,
 ) -> Vec<FilterReason> {
     let mut reasons = reasons_against_resize(vm, host, before);
+    reasons.extend(encryption_conflict(state, vm, host));
     if vm.status.ports.iter().any(|port| !state.has_ports_on(host.meta.id, port.network)) {
         reasons.extend(network::unready(vm, host).map(FilterReason::Network));
     }
     let used = host.status.allocated.desired_set_bytes.saturating_sub(before.desired_set_bytes);
     reasons.extend(network::excess(state, vm, host, used).map(FilterReason::Network));
     or_reserve_conflict(reasons, || reserve::conflict(state, vm, host, before, can_restart))
+}
+
+fn encryption_conflict(state: &State, vm: &Vm, host: &Host) -> Option<FilterReason> {
+    let pool = state.lacks_encryption(vm, host).then(|| host.unencryptable_pools(vm).next())??;
+    Some(FilterReason::CannotEncrypt(pool.cloned()))
 }
 
 /// Checks N+1 capacity only if nothing else excludes a host, because it examines other hosts too.

@@ -221,6 +221,7 @@ impl<'a> StandbySearch<'a> {
         let fits = has_compute(host, &used, &self.usage)
             && (self.can_restart)(vm, host, &used)
             && dedicated::shortage(state, vm, host).is_none()
+            && !state.lacks_encryption(vm, host)
             && (state.sites.voters.is_empty()
                 || network::excess(state, vm, host, host.status.allocated.desired_set_bytes)
                     .is_none())

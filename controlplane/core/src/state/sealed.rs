@@ -37,6 +37,8 @@ pub enum SealPurpose<'a> {
     Pool,
     /// The password of a host's BMC.
     Bmc,
+    /// The key from which the hosts' storage keys derive.
+    StorageKey,
 }
 
 impl<'a> SealPurpose<'a> {
@@ -55,6 +57,7 @@ impl<'a> SealPurpose<'a> {
             Self::Authority => "authority".to_owned(),
             Self::Pool => "pool".to_owned(),
             Self::Bmc => "bmc".to_owned(),
+            Self::StorageKey => "storage-key".to_owned(),
             Self::Cookie => "cookie".to_owned(),
             Self::Repository => "repository".to_owned(),
         }
@@ -154,6 +157,7 @@ impl State {
             }
         }
         add(None, SealPurpose::Authority, self.pki.key.as_ref());
+        add(None, SealPurpose::StorageKey, self.storage_keys.master.as_ref());
         fields
     }
 
@@ -209,6 +213,7 @@ impl State {
             None => {
                 swap(self.access_token_keys.current.as_mut().map(|key| &mut key.private));
                 swap(self.pki.key.as_mut());
+                swap(self.storage_keys.master.as_mut());
             }
         }
     }

@@ -7,13 +7,10 @@ use std::collections::HashMap;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::resources::identity::login::{ACCESS_TOKEN_TTL, AccessTokenKey};
+use novacron_controlplane_core::resources::identity::login::ACCESS_TOKEN_TTL;
 use novacron_protocol::{ClusterId, Digest, ObjectId, Timestamp, UserId};
 use parking_lot::RwLock;
-use ring::rand::SystemRandom;
-use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use crate::api::http::ApiError;
 use crate::secrets::{Keyring, SealPurpose};
@@ -35,15 +32,6 @@ struct AccessClaims {
     sid: ObjectId,
     /// Expiry in seconds since 1970.
     exp: u64,
-}
-
-/// Generates a signing key and encrypts its private half.
-pub(crate) async fn generate_key(keyring: &Keyring) -> Result<AccessTokenKey, ApiError> {
-    let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).map_err(ApiError::internal)?;
-    let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).map_err(ApiError::internal)?;
-    let public = <[u8; 32]>::try_from(pair.public_key().as_ref()).map_err(ApiError::internal)?;
-    let private = keyring.seal(SealPurpose::SigningKey, pkcs8.as_ref()).await?;
-    Ok(AccessTokenKey { id: ObjectId::from_uuid(Uuid::now_v7()), public, private })
 }
 
 /// Signs access tokens with the cluster's current key.

@@ -108,6 +108,8 @@ export function HostSummary({ host }: Props) {
               ["CPU", cpu && `${plural(cpu.threads, "thread")}, ${cpu.architecture}`],
               ["BMC", host.bmc && `${host.bmc.address} (${host.bmc.protocol})`],
               ["Hypervisor", host.hypervisor],
+              ["Encryption", host.can_encrypt ? "Available" : "Not available"],
+              ["Keys", host.has_sealed_keys ? "Sealed to the TPM" : "On its disk"],
               ["Acceleration", platform && (platform.kvm ? "KVM" : "None (emulation)")],
               [
                 "Guest features",

@@ -2,7 +2,7 @@
 
 import { useState } from "react";
 import { api, type Schema, unwrap } from "~/api";
-import { FormDialog, LabelsField, NumberField, TextField } from "~/ui";
+import { CheckboxField, FormDialog, LabelsField, NumberField, TextField } from "~/ui";
 import { ifUnchanged } from "../access/shared";
 import { QUOTAS } from "./quotas";
 
@@ -62,6 +62,12 @@ export function ProjectDialog({
         hint="For each member. Leave empty for the member's configured limit."
         value={spec.requests_per_second}
         onChange={(limit) => setSpec({ ...spec, requests_per_second: limit })}
+      />
+      <CheckboxField
+        label="Encrypt the files of its VMs"
+        name="/spec/encrypt"
+        value={spec.encrypt ?? false}
+        onChange={(encrypt) => setSpec({ ...spec, encrypt })}
       />
       <LabelsField value={labels} onChange={setLabels} />
     </FormDialog>

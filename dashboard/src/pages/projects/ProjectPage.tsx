@@ -58,6 +58,7 @@ export default function ProjectPage() {
                     "API requests per second",
                     project.spec.requests_per_second ?? "The member's limit",
                   ],
+                  ["Encryption", project.spec.encrypt ? "on" : "off"],
                   ["Labels", <Labels key="labels" labels={project.labels} />],
                   ["Created", <Time key="created" at={project.created_at} />],
                 ]}

@@ -5,7 +5,7 @@ import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
 import { Binding } from "~/pages/vm-form/binding";
-import { CheckboxField, FormDialog, LabelsField, ListField, NumberField, TextField } from "~/ui";
+import { CheckboxField, FormDialog, LabelsField, ListField, NumberField, SelectField, TextField } from "~/ui";
 import { SITE_PATH, type Site } from "./sites";
 
 const TIMERS = [
@@ -95,6 +95,15 @@ export function SiteDialog({ old, onClose }: { old?: Site; onClose: () => void }
         label="Bandwidth caps"
         hint="Such as mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s"
         {...spec.text("link_caps")}
+      />
+      <SelectField
+        label="Encryption"
+        options={[
+          { value: "off", label: "Only where a project asks for it" },
+          { value: "on", label: "All VMs" },
+          { value: "strict", label: "All VMs, unlocked by another host or the control plane" },
+        ]}
+        {...spec.field<Schema<"SiteEncryption">>("encryption", "off")}
       />
       {TIMERS.map(({ key, label, hint }) => {
         const { name, value, onChange } = spec.child("failover").number(key);

@@ -151,6 +151,7 @@ export function SummaryTab({ vm }: { vm: Vm }) {
             items={[
               ["On host failure", ON_HOST_FAILURE[spec.ha ?? "none"]],
               vm.standby ? ["Standby host", vm.standby] : null,
+              vm.encryption ? ["Encryption", sentenceCase(vm.encryption)] : null,
               vm.unprotected ? ["Unprotected", sentenceCase(vm.unprotected)] : null,
               ["Replication", spec.replicate ? `Every ${spec.replicate}` : "Off"],
               replica && ["Replica host", replica.host?.name],

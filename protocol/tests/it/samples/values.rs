@@ -132,6 +132,7 @@ pub(crate) fn inventory() -> HostInventory {
         cloud: None,
         is_shutting_down: false,
         is_witness: false,
+        encryption: Box::default(),
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),
             networks: [local_name("default")].into(),

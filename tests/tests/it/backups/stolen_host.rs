@@ -34,7 +34,7 @@ pub(super) fn with_stolen_host(
     create: impl FnOnce(&Lab) -> Result<RepositorySecrets>,
 ) -> Result<()> {
     testing::as_root(CpuLoad::Low, || {
-        let plan = Plan { name: name.to_owned(), members: 1, hosts: 3, driver: Driver::Simulated };
+        let plan = Plan { name: name.to_owned(), members: 1, hosts: 3, driver: Driver::Qemu };
         let mut lab = Lab::lay_out_for_test(plan)?;
         lab.assign_sites()?;
         lab.start()?;
@@ -92,6 +92,7 @@ fn steal(lab: &mut Lab, credentials: &RepositorySecrets) -> Result<()> {
     let rotated = back_up(lab, "foreign")?.statistics.context("no statistics")?;
     ensure!(rotated.stored.0 > 0, "a new key cannot reuse old data");
     // Another site's host gets the key of an earlier generation for this.
+    cli.run_line("host label h3 name=h2")?;
     cli.run_line(&format!("backup restore {} --as copy --host h3", neighbour.meta.id))?;
     lab.hosts[2].agent.kill()?;
     ensure!(!can_read(&journaled_access(lab.hosts[2].data())?, credentials, &neighbour)?);

@@ -12,13 +12,15 @@ mod steps;
 
 use std::collections::BTreeMap;
 use std::env;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::vm::VmStatus;
-use novacron_tests::lab::Plan;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
+use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::wait;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng as _, SeedableRng};
@@ -53,12 +55,14 @@ fn run_sequence(steps: u64, seed: u64, migrate_every: u64) -> Result<()> {
 
 /// Runs at least `steps` random steps, including every verb and fault, with backups between them.
 /// Then restores every backup.
-fn run_with_backups(steps: u64, seed: u64) -> Result<()> {
-    let name = format!("modb{}", seed % 1000);
+fn run_with_backups(steps: u64, seed: u64, is_encrypted: bool) -> Result<()> {
+    let name = format!("modb{}{}", if is_encrypted { "e" } else { "" }, seed % 1000);
     let plan = Plan { name, members: 1, hosts: 2, driver: Driver::Qemu };
-    testing::with_lab(plan, CpuLoad::High, |lab| {
+    testing::as_root(CpuLoad::High, || {
+        let mut lab = Lab::lay_out_for_test(plan)?;
+        if is_encrypted { lab.start_encrypted() } else { lab.start() }?;
         lab.add_repository()?;
-        let mut model = Model::create(lab, StdRng::seed_from_u64(seed))?;
+        let mut model = Model::create(&mut lab, StdRng::seed_from_u64(seed))?;
         model.check()?;
         let (weights, mut counts) = ([&WEIGHTS[..], &FAULT_WEIGHTS].concat(), BTreeMap::new());
         while counts.len() < weights.len() || u64::from(counts.values().sum::<u32>()) < steps {
@@ -74,7 +78,14 @@ fn run_with_backups(steps: u64, seed: u64) -> Result<()> {
         }
         step(&mut model, Verb::Backup, seed)?;
         println!("{counts:?}");
-        model.restore_all_backups()
+        model.restore_all_backups()?;
+        wait::for_true("the report of the encrypted VMs", Duration::from_secs(60), || {
+            let vms = lab.fleet().vms()?;
+            Ok(vms
+                .iter()
+                .all(|vm| vm.encryption == is_encrypted.then_some(VmEncryption::Encrypted)))
+        })?;
+        lab.take_down()
     })
 }
 
@@ -126,7 +137,12 @@ mod long {
 
     #[test]
     fn complete_backups_restore_bit_for_bit_after_random_operations_and_crashes() -> Result<()> {
-        run_with_backups(setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?)
+        run_with_backups(setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?, false)
+    }
+
+    #[test]
+    fn encrypted_vms_survive_random_operations_and_crashes() -> Result<()> {
+        run_with_backups(setting("NOVACRON_STEPS", STEPS)?, setting("NOVACRON_SEED", SEED)?, true)
     }
 
     #[test]

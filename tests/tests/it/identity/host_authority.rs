@@ -159,6 +159,7 @@ fn aim_at(request: &mut CallRequest, victim: &VmView) -> Result<bool> {
     match request {
         CallRequest::RenewCertificate { .. }
         | CallRequest::ExistingVms { .. }
+        | CallRequest::StorageKeys
         | CallRequest::Telemetry(TelemetryRequest::Push | TelemetryRequest::Spans(_)) => {
             return Ok(false);
         }

@@ -98,4 +98,4 @@ fn key_error(error: rcgen::Error) -> IdentityError {
     IdentityError::Key(error.to_string())
 }
 
-const FILE_NAME: &str = "join-key.pem";
+pub(super) const FILE_NAME: &str = "join-key.pem";

@@ -28,6 +28,7 @@ impl Transaction<'_> {
         });
         self.resend_to_partners(id);
         self.distrust_host(id);
+        *self.storage_keys.generations.entry(id).or_default() += 1;
         self.emit(EventKind::HostRevoked, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }

@@ -28,6 +28,13 @@ impl Lifecycle for ProjectSpec {
         Ok(outcome)
     }
 
+    fn update(tx: &mut Transaction<'_>, old: &Project, new: &Manifest<Self>) -> ApplyResult {
+        if old.spec.encrypt != new.spec.encrypt {
+            tx.change_project_encryption(&new.name, new.spec.encrypt)?;
+        }
+        Ok(tx.replace(old, new, format!("{old} updated")))
+    }
+
     fn delete(tx: &mut Transaction<'_>, project: &Project) -> ApplyResult {
         if project.meta.id == DEFAULT_PROJECT_ID {
             return Err(conflict!("cannot delete the default project"));

@@ -51,6 +51,11 @@ impl Transaction<'_> {
                     self.replace_sealed(value);
                 }
             }
+            KeyCommand::CreateStorageKey(key) => {
+                self.check_sealed(key)?;
+                self.storage_keys.master.get_or_insert_with(|| key.clone());
+                self.resend_desired(self.resources.hosts.ids());
+            }
             KeyCommand::Retire { key } => {
                 if !self.unused_keys().contains(key) {
                     return Err(conflict!("cannot retire data key {key}: it is in use or unknown"));

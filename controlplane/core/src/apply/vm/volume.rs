@@ -141,6 +141,9 @@ impl Transaction<'_> {
         if host != owner.meta.id && !self.is_shared_pool(from.as_ref()) {
             return refuse(format!("it is on {owner}; move it to a shared pool first"));
         }
+        if self.must_encrypt(project.as_str(), copier) && !copier.can_encrypt(to) {
+            return refuse("it must stay encrypted, which that pool cannot do".to_owned());
+        }
         self.check_not_backing_up(id)?;
         if let Some(vm) = self.volume_user(id) {
             return refuse(format!("{vm} has claimed it"));

@@ -5,9 +5,11 @@ use std::time::Duration;
 use novacron_controlplane_core::command::{AlertCommand, HostCommand, VmAction};
 use novacron_controlplane_core::controllers::alert::{AlertEvaluator, maintain, queries};
 use novacron_controlplane_core::resources::Kind;
+use novacron_controlplane_core::resources::actor::Actor;
 use novacron_controlplane_core::resources::alert::{OUTBOX_ALERTS_MAX, RULE_ALERTS_MAX};
 use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_protocol::UserId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::metrics::alert::{
     Alert, AlertCondition, AlertRuleSpec, AlertSeverity, ReceiverSpec, ReceiverTarget, SilenceSpec,
@@ -411,4 +413,21 @@ fn site_in_maintenance_is_silent_unless_a_host_failed_its_reboot() {
         lab.round(15, &[]);
         assert_eq!(lab.step(120, QueryResult::default()), sent);
     }
+}
+
+#[test]
+fn silence_is_reported_once_its_author_is_gone() {
+    let mut lab = Fixture::new();
+    let [starts_at, ends_at] = [0, 600_000].map(|ms| UtcTime(lab.clock() + Millis(ms)));
+    let (matchers, comment) = (vec!["vm=db".parse().unwrap()], String::new());
+    let spec = SilenceSpec { matchers, starts_at, ends_at, repeat_days: Some(1), comment };
+    let silence = Manifest::new(ObjectId::from_uuid(id(9)), name("quiet"), spec);
+    let admin = lab.state.users().next().unwrap().meta.id;
+    let mut save = |user, command| {
+        let actor = Actor::User { id: user, name: name("ann") };
+        lab.apply_envelope(Envelope::from_actor(lab.clock(), actor, command)).unwrap();
+        lab.conditions().iter().any(|it| it.contains("author-gone"))
+    };
+    assert!(save(UserId::from_uuid(id(77)), Command::create(silence.clone())));
+    assert!(!save(admin, Command::update(silence, None)));
 }

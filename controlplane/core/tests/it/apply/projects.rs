@@ -49,8 +49,9 @@ fn lab_with(quota: Quota) -> Fixture {
     lab
 }
 
+/// Leaves `gib` for disks and volumes, beside the image.
 fn disk_quota(gib: u64) -> Quota {
-    Quota { disk: Some(ByteCount::gib(gib)), ..Quota::default() }
+    Quota { disk: Some(ByteCount::gib(gib) + fixture::new_image().size), ..Quota::default() }
 }
 
 fn report_volume(lab: &mut Fixture, n: u128, project: &str) {
@@ -76,7 +77,7 @@ fn pool_admits_only_its_projects_and_kept_disks_stay_in_the_quota() {
     lab.act(2, VmAction::Delete { keep_disks: true, purge: false }, 900).unwrap();
     lab.report(2, VmState::Absent, "").unwrap();
     let usage = lab.state.quota_usage(lab.state.project("shop").unwrap());
-    assert_eq!((usage.vms, usage.disk), (1, ByteCount::gib(2)));
+    assert_eq!((usage.vms, Some(usage.disk)), (1, disk_quota(2).disk));
 }
 
 #[test]
@@ -295,4 +296,32 @@ fn create_volume(lab: &mut Fixture, n: u128) -> ApplyResult {
     let reserved = Some((VolumeId::from_uuid(id(n)), ByteCount::mib(1)));
     let description = String::new();
     in_shop(lab, HostCommand::RecordVolume { host: host(1), description, deleted: None, reserved })
+}
+
+#[test]
+fn encryption_policy_needs_hosts_and_pools_that_can_follow_it() {
+    let mut lab = lab_with(Quota::default());
+    let mut encrypted = shop(Quota::default());
+    encrypted.spec.encrypt = true;
+    assert_eq!(code(lab.apply(Command::update(encrypted.clone(), None))), RejectionCode::Conflict);
+    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    inventory.encryption.pools.insert(None);
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    lab.run_vm(9, "plain", 1);
+    let before = lab.state.desired_set(host(1)).unwrap();
+    lab.apply(Command::update(encrypted, None)).unwrap();
+    let after = lab.state.desired_set(host(1)).unwrap();
+    assert!(before.encryption.is_none() && after.generation > before.generation);
+    assert_eq!(after.encryption.unwrap().vms, [vm(1)].into());
+
+    lab.add_host(2, 64, 64);
+    lab.add_shared_pool("nfs");
+    let mut shared = shop_vm(3, "shared");
+    shared.spec.disks[0].pool = Some(name("nfs"));
+    for (new, refusing) in [(shop_vm(2, "db"), host(2)), (shared, host(1))] {
+        let vm = new.id;
+        in_shop(&mut lab, VmCommand::Create(new)).unwrap();
+        let refusal = lab.apply(VmCommand::Place { vm, host: refusing }).unwrap_err();
+        assert!(refusal.message.contains("must be encrypted"), "{refusal:?}");
+    }
 }

@@ -217,7 +217,8 @@ fn restored_vm_is_charged_for_the_current_size_of_its_kept_root_volume() {
     inventory.volumes.clear();
     lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
     let usage = lab.state.quota_usage(lab.state.project("default").unwrap());
-    assert_eq!(usage.disk, ByteCount::gib(5));
+    let images: ByteCount = lab.state.images().map(|image| image.spec.size).sum();
+    assert_eq!(usage.disk, ByteCount::gib(5) + images);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use novacron_controlplane_core::command::{SiteCommand, TrashCommand};
 use novacron_protocol::backup::keys::SiteTag;
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::storage::missing::DiskSource;
 
 use super::*;
@@ -87,6 +88,8 @@ samples!(commands: Command {
         old: Digest([1; 32]),
         new: Sealed { key: 2, bytes: vec![3] },
     }])),
+    "create-storage-key": Command::Key(KeyCommand::CreateStorageKey(_)) =>
+        Command::Key(KeyCommand::CreateStorageKey(Sealed { key: 1, bytes: vec![2; 40] })),
     "retire-key": Command::Key(KeyCommand::Retire { .. }) => Command::Key(KeyCommand::Retire { key: 1 }),
     "cancel-operation": Command::Operation(OperationCommand::Cancel { .. }) => Command::Operation(OperationCommand::Cancel {
         operation: operation(2),

@@ -24,6 +24,7 @@ use novacron_protocol::group::{InstanceGroupSpec, InstanceHealth};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::network::security::SecurityGroupSpec;
+use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::storage::pool::PoolHealth;
 use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::vm::VmStatus;
@@ -153,6 +154,9 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let help = "HA VMs that would not restart by themselves if their host failed now";
     let unprotected = state.vms().filter(|vm| state.why_unprotected(vm).is_some());
     out.gauge("novacron_ha_vms_unprotected", help, unprotected.count())?;
+    let help = "VMs that a policy requires to be encrypted, and that still have unencrypted files";
+    let pending = state.vms().filter(|vm| state.encryption_of(vm) == Some(VmEncryption::Pending));
+    out.gauge("novacron_vms_encryption_pending", help, pending.count())?;
     let help = "Connected hosts that keep their HA VMs off for lack of a lease";
     let hosts = state.hosts().filter(|host| host.is_connected() && host.status.lease.lacks_lease);
     out.gauge("novacron_hosts_without_lease", help, hosts.count())?;

@@ -33,7 +33,7 @@ use crate::api::auth::cookies::{
 };
 use crate::api::auth::counts::LoginMethod;
 use crate::api::auth::hash_queue::HashTicket;
-use crate::api::auth::jwt::{self, AccessTokenSigner};
+use crate::api::auth::jwt::AccessTokenSigner;
 use crate::api::auth::password;
 use crate::api::context::{Api, SharedApi};
 use crate::api::crud::ApiKind as _;
@@ -108,7 +108,7 @@ pub(crate) async fn start_login(
 async fn load_signer(api: &Api) -> Result<AccessTokenSigner, ApiError> {
     let mut state = api.cluster.read(Consistency::Linearizable).await?.state;
     if state.access_token_keys().current.is_none() {
-        let command = LoginCommand::CreateKey(jwt::generate_key(&api.keyring).await?);
+        let command = LoginCommand::CreateKey(api.keyring.generate_signing_key().await?);
         let envelope = Envelope::system(api.clock.timestamp(), command.into());
         let written = api.cluster.propose(envelope).await?;
         written.applied?;
@@ -439,7 +439,7 @@ async fn whoami(mut ctx: RequestContext) -> ApiResult {
     responses((status = 204, description = "The key was replaced")))]
 async fn rotate_key(mut ctx: RequestContext) -> ApiResult {
     let immediate = ctx.params.flag("immediate")?;
-    let key = jwt::generate_key(&ctx.api.keyring).await?;
+    let key = ctx.api.keyring.generate_signing_key().await?;
     let change = ctx.change(LoginCommand::RotateKey { key, immediate }).await?;
     Ok(ApiResponse::empty().after(&change.state))
 }

@@ -74,7 +74,12 @@ impl Updatable for ProjectSpec {
 impl Creatable for ProjectSpec {
     fn example() -> Self {
         let quota = Quota { vms: Some(20), memory: Some(ByteCount::gib(64)), ..Quota::default() };
-        Self { description: "The web shop".to_owned(), quota, requests_per_second: None }
+        Self {
+            description: "The web shop".to_owned(),
+            quota,
+            requests_per_second: None,
+            encrypt: false,
+        }
     }
 
     fn create(id: Uuid, input: Self) -> Result<NewObject<Self>, ApiError> {

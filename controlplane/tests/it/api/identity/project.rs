@@ -282,11 +282,13 @@ fn new_project_inherits_nothing_from_a_deleted_one_with_its_name() {
 #[test]
 fn unconfirmed_volume_holds_disk_quota() {
     let lab = TwoProjects::start();
+    let used = || lab.get("/projects/shop").json["usage"]["disk"].as_u64().unwrap();
+    let image = used();
     let body = json!({ "name": "data", "spec": { "size": 2_u64 << 30, "host": "h1" } });
     // The fixture's host has no agent, so it never confirms the volume.
     lab.post("/volumes?project=shop", body.clone()).expect(503);
     for path in ["/volumes?project=shop", "/volumes?project=shop&dry_run=true"] {
         assert_eq!(lab.post(path, body.clone()).expect(409).problem().code, "quota-exceeded");
     }
-    assert_eq!(lab.get("/projects/shop").json["usage"]["disk"], 2_u64 << 30);
+    assert_eq!(used(), image + (2 << 30));
 }

@@ -1,6 +1,8 @@
 //! Encryption of stored data with XChaCha20-Poly1305 (draft-irtf-cfrg-xchacha), whose nonces are
 //! long enough to be chosen at random.
 
+pub mod key_file;
+
 use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use novacron_protocol::identity::secret::SymmetricKey;
@@ -10,6 +12,11 @@ const NONCE_BYTES: usize = 24;
 /// Generates a random key.
 pub fn generate_key() -> SymmetricKey {
     SymmetricKey(rand::random())
+}
+
+/// Derives the key for one `purpose`, a fixed string, and one `subject` from `key`, with BLAKE3.
+pub fn derive_key(key: &SymmetricKey, purpose: &'static str, subject: &[u8]) -> SymmetricKey {
+    SymmetricKey(blake3::keyed_hash(&blake3::derive_key(purpose, &key.0), subject).into())
 }
 
 /// Encrypts `plain` and returns the nonce, ciphertext and tag. `context` is authenticated but not

@@ -1,0 +1,247 @@
+//! Encrypted VMs on hosts that have their own disk and TPM.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use novacron_protocol::storage::encryption::VmEncryption;
+use novacron_protocol::storage::trash::TrashKind;
+use novacron_tests::lab::agent::{Host, rejoin_token};
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::testing::{self, CpuLoad};
+use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::wait;
+
+use super::trash;
+use crate::backups::support::back_up;
+
+const LIMIT: Duration = Duration::from_secs(120);
+const SECRET: &str = "confidential-7f3a9c";
+/// Written before there is a policy, to show that the search finds what is not encrypted.
+const PUBLIC: &str = "public-51be02";
+
+fn with_hosts(name: &str, test: fn(&mut Lab) -> Result<()>) -> Result<()> {
+    testing::as_root(CpuLoad::High, || {
+        let mut lab = Lab::lay_out_for_test(Plan {
+            name: name.to_owned(),
+            members: 1,
+            hosts: 2,
+            driver: Driver::Qemu,
+        })?;
+        for host in &mut lab.hosts {
+            host.use_own_disk("8G")?;
+            host.set_site("shop")?;
+            host.set_tpm("swtpm:port=2321")?;
+            start_tpm(host)?;
+        }
+        lab.start()?;
+        lab.fleet().import_with_disk("os", &lab.guest, "")?;
+        test(&mut lab)?;
+        lab.take_down()
+    })
+}
+
+fn start_tpm(host: &Host) -> Result<()> {
+    let dir = host.space.dir().join("tpm");
+    fs::create_dir_all(&dir)?;
+    let script = format!(
+        "swtpm socket --tpm2 --daemon --tpmstate dir={} --server type=tcp,port=2321 --ctrl type=tcp,port=2322 \
+         --flags not-need-init,startup-clear >/dev/null 2>&1",
+        dir.display()
+    );
+    host.space.shell(&script).map(drop)
+}
+
+fn run(lab: &Lab, lines: &str) -> Result<()> {
+    lines.split(';').try_for_each(|line| lab.cli().run_line(line).map(drop))
+}
+
+/// Creates a VM whose user-data, memory and two disks contain `marker`, and returns its id.
+fn create(lab: &Lab, vm: &str, marker: &str, more: &str) -> Result<String> {
+    lab.create_vm(&format!(
+        "name = '{vm}'\nimage = 'os'\nmemory = '128MiB'\ndisks = [{{ name = 'data', size = '8MiB' }}]\n\
+         cloud_init.user_data = '# {marker}'\n{more}"
+    ))?;
+    let script = format!(
+        "test -b /dev/vdb; for d in a b; do echo {marker} | dd of=/dev/vd$d conv=fsync; done"
+    );
+    wait::until("the data disk", LIMIT, || lab.guest_shell(vm, &script).map(Some))?;
+    Ok(lab.fleet().vm(vm)?.meta.id.to_string())
+}
+
+/// Waits until the guest runs on `host` with `marker` on its data disk. Needs no member.
+fn await_data(host: &Host, vm: &str, marker: &str) -> Result<()> {
+    wait::for_true("the guest's data", LIMIT, || {
+        ensure!(host.domains()?.iter().any(|it| it.uuid == vm), "no domain");
+        Ok(host.guest_shell(vm, "head -n 1 /dev/vdb")?.trim() == marker)
+    })
+}
+
+fn await_encrypted(lab: &Lab, vm: &str) -> Result<()> {
+    wait::for_true("encryption", LIMIT, || {
+        Ok(lab.fleet().vm(vm)?.encryption == Some(VmEncryption::Encrypted))
+    })
+}
+
+fn host_of<'a>(lab: &'a Lab, vm: &str) -> Result<&'a Host> {
+    lab.host(lab.fleet().vm(vm)?.host.context("no host")?.name.as_str())
+}
+
+/// Whether the raw disk of `host` contains `text`, in a file or in its free space.
+fn is_on_disk(host: &Host, text: &str) -> Result<bool> {
+    host.space.shell("sync --file-system /var/lib/libvirt")?;
+    let mut tar = Command::new("bash");
+    let script = r#"tar --sparse --create --file=- "$0" 2>/dev/null | grep --text --quiet --fixed-strings -- "$1""#;
+    Ok(tar
+        .args(["-c", script])
+        .arg(host.space.dir().join("disk.raw"))
+        .arg(text)
+        .status()?
+        .success())
+}
+
+fn power_on(host: &mut Host) -> Result<()> {
+    start_tpm(host)?;
+    host.power_on()
+}
+
+#[test]
+fn no_feature_leaves_plain_data_on_a_host() -> Result<()> {
+    with_hosts("crypt", |lab| {
+        lab.add_repository()?;
+        let old = create(lab, "old", PUBLIC, "")?;
+        ensure!(is_on_disk(host_of(lab, "old")?, PUBLIC)?);
+        run(lab, "project edit default --encrypt")?;
+        assert_eq!(lab.fleet().vm("old")?.encryption, Some(VmEncryption::Pending));
+        run(lab, "vm stop old --force; vm start old")?;
+        await_encrypted(lab, "old")?;
+        await_data(host_of(lab, "old")?, &old, PUBLIC)?;
+
+        let db = create(lab, "db", SECRET, "")?;
+        let backup = back_up(lab, "db")?.meta.name;
+        run(lab, "vm snapshot create db one; vm clone db twin")?;
+        for _ in 0..2 {
+            run(lab, "vm migrate db")?;
+            wait::for_true("cleanup", LIMIT, || Ok(lab.fleet().vm("db")?.migration.is_none()))?;
+        }
+        run(lab, "vm snapshot revert db one; vm snapshot delete db one; vm stop db --force")?;
+        run(lab, &format!("backup restore {backup} --in-place --start; vm delete db"))?;
+        run(lab, &format!("trash restore {} --start", trash::entry(lab, "db", TrashKind::Vm)?.id))?;
+        await_data(host_of(lab, "db")?, &db, SECRET)?;
+
+        // A new volume is encrypted when it is attached, and stays so in another pool.
+        let host = host_of(lab, "db")?;
+        let (name, pool) = (host.name(), host.space.dir().join("agent/second"));
+        run(
+            lab,
+            &format!(
+                "pool create second --dir {} --host-label rack=r{}",
+                pool.display(),
+                host.number
+            ),
+        )?;
+        run(
+            lab,
+            &format!(
+                "volume create spare --size 9MiB --host {name}; vm disk attach db spare --volume spare"
+            ),
+        )?;
+        let script = format!(
+            "d=$(grep -lx 18432 /sys/block/vd*/size | cut -d/ -f4); test -b /dev/$d; echo {SECRET} | dd of=/dev/$d conv=fsync"
+        );
+        wait::until("the volume", LIMIT, || lab.guest_shell("db", &script).map(Some))?;
+        run(lab, "vm disk detach db data")?;
+        wait::until("the move", LIMIT, || run(lab, "volume move db-data --pool second").map(Some))?;
+
+        create(lab, "till", SECRET, "replicate = '1m'")?;
+        wait::for_true("the replica", LIMIT, || {
+            Ok(lab.fleet().vm("till")?.replica.is_some_and(|it| it.at.is_some()))
+        })?;
+        await_encrypted(lab, "till")?;
+        lab.fleet().import_disk("sector", &lab.guest)?;
+        lab.create_vm(
+            "name = 'box'\nimage = 'sector'\nmemory = '128MiB'\nfirmware = 'uefi'\ntpm = true",
+        )?;
+        await_encrypted(lab, "box")?;
+        let state = format!(
+            "/var/lib/libvirt/swtpm/{}/tpm2/tpm2-00.permall",
+            lab.fleet().vm("box")?.meta.id
+        );
+        ensure!(is_encrypted(host_of(lab, "box")?, Path::new(&state))?);
+
+        for host in &lab.hosts {
+            for text in [SECRET, "BEGIN PRIVATE KEY"] {
+                ensure!(!is_on_disk(host, text)?, "the disk of {} contains {text}", host.name());
+            }
+        }
+        Ok(())
+    })
+}
+
+fn is_encrypted(host: &Host, file: &Path) -> Result<bool> {
+    let attributes = host.space.shell(&format!("lsattr {}", file.display()))?;
+    Ok(attributes.split(' ').next().is_some_and(|flags| flags.contains('E')))
+}
+
+#[test]
+fn host_unlocks_with_its_own_tpm_and_in_a_strict_site_with_a_peer() -> Result<()> {
+    with_hosts("unlock", |lab| {
+        run(lab, "site edit shop --encryption on")?;
+        let db = create(lab, "db", SECRET, "host_labels.rack = 'r1'")?;
+        ensure!(lab.fleet().host("h1")?.has_sealed_keys);
+        lab.members[0].daemon.kill()?;
+        // The TPM would refuse an ordinary key after three power cuts.
+        for start in 2..=5 {
+            lab.hosts[0].power_off()?;
+            power_on(&mut lab.hosts[0])?;
+            await_log(&lab.hosts[0], "agent starting", start)?;
+        }
+        await_data(&lab.hosts[0], &db, SECRET)?;
+
+        // A cleared TPM is as good as that of another machine.
+        lab.members[0].daemon.start()?;
+        lab.hosts[0].power_off()?;
+        fs::remove_dir_all(lab.hosts[0].space.dir().join("tpm"))?;
+        power_on(&mut lab.hosts[0])?;
+        await_log(&lab.hosts[0], "cannot unseal", 1)?;
+        ensure!(fs::read(lab.hosts[0].boot_disk(&db)).is_err());
+        lab.hosts[0].agent.kill()?;
+        wait::until("the member", LIMIT, || run(lab, "host revoke h1").map(Some))?;
+        lab.hosts[0].join_again(&rejoin_token(&lab.cli(), "h1")?)?;
+        lab.hosts[0].agent.start()?;
+        await_data(&lab.hosts[0], &db, SECRET)?;
+
+        run(lab, "site edit shop --encryption strict")?;
+        wait::for_true("both hosts to be strict", LIMIT, || {
+            Ok(lab.hosts.iter().all(|it| it.data().join("site.keys").exists()))
+        })?;
+        run(lab, "vm stop db --force; vm start db")?;
+        lab.members[0].daemon.kill()?;
+        lab.hosts.iter_mut().try_for_each(Host::power_off)?;
+        power_on(&mut lab.hosts[0])?;
+        await_log(&lab.hosts[0], "this host is locked", 2)?;
+        ensure!(fs::read(lab.hosts[0].boot_disk(&db)).is_err());
+        power_on(&mut lab.hosts[1])?;
+        await_data(&lab.hosts[0], &db, SECRET)?;
+        await_log(&lab.hosts[1], "agent starting", 2)?;
+
+        // A revoked host is unlocked by nobody, and a lone one by a member.
+        lab.members[0].daemon.start()?;
+        let accepted = lab.hosts[1].agent.count_in_log("accepted VM assignments")?;
+        wait::until("the member", LIMIT, || run(lab, "host revoke h1").map(Some))?;
+        await_log(&lab.hosts[1], "accepted VM assignments", accepted + 1)?;
+        lab.hosts.iter_mut().try_for_each(Host::power_off)?;
+        lab.hosts.iter_mut().try_for_each(power_on)?;
+        await_log(&lab.hosts[1], "agent starting", 3)?;
+        await_log(&lab.hosts[0], "this host is locked", 3)?;
+        std::thread::sleep(Duration::from_secs(3));
+        ensure!(fs::read(lab.hosts[0].boot_disk(&db)).is_err());
+        Ok(())
+    })
+}
+
+fn await_log(host: &Host, text: &str, count: usize) -> Result<()> {
+    wait::for_true(text, LIMIT, || Ok(host.agent.count_in_log(text)? >= count))
+}
