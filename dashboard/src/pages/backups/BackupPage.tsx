@@ -27,7 +27,12 @@ function Details({ backup }: { backup: Backup }) {
     <>
       {operation && <Progress operation={operation} project={backup.project} />}
       {error && <Notice tone="danger">{error}</Notice>}
-      {backup.distrust && <Notice tone="warn" title="This backup may be forged">{`No failover uses it: ${backup.distrust}.`}</Notice>}
+      {backup.distrust && (
+        <Notice
+          tone="warn"
+          title="This backup may be forged"
+        >{`No failover uses it: ${backup.distrust}.`}</Notice>
+      )}
       <Card title="Summary">
         <Properties
           items={[

@@ -5,7 +5,15 @@ import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
 import { Binding } from "~/pages/vm-form/binding";
-import { CheckboxField, FormDialog, LabelsField, ListField, NumberField, SelectField, TextField } from "~/ui";
+import {
+  CheckboxField,
+  FormDialog,
+  LabelsField,
+  ListField,
+  NumberField,
+  SelectField,
+  TextField,
+} from "~/ui";
 import { SITE_PATH, type Site } from "./sites";
 
 const TIMERS = [

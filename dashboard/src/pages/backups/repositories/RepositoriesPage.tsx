@@ -15,7 +15,14 @@ import {
   toast,
 } from "~/ui";
 import { BackupTabs } from "../BackupTabs";
-import { paramsOf, RepositoryStatus, ResultsDialog, RotateKeysDialog, SyncDialog, startTask } from "./maintenance";
+import {
+  paramsOf,
+  RepositoryStatus,
+  ResultsDialog,
+  RotateKeysDialog,
+  SyncDialog,
+  startTask,
+} from "./maintenance";
 import { PERIODS, type Repository, RepositoryDialog } from "./RepositoryDialog";
 
 const showError = (error: unknown) => toast(errorText(error), "danger");
@@ -92,18 +99,23 @@ export default function RepositoriesPage() {
     <Page
       title="Backups"
       tabs={<BackupTabs />}
-      actions={<>
-        <Button needs={["write", "repositories"]} onClick={() => open(<RotateKeysDialog onClose={close} />)}>
-          Rotate keys
-        </Button>
-        <Button
-          variant="primary"
-          icon={Plus}
-          needs={["write", "repositories"]}
-          onClick={() => open(<RepositoryDialog onClose={close} />)}
-        >
-          Create repository
-        </Button></>
+      actions={
+        <>
+          <Button
+            needs={["write", "repositories"]}
+            onClick={() => open(<RotateKeysDialog onClose={close} />)}
+          >
+            Rotate keys
+          </Button>
+          <Button
+            variant="primary"
+            icon={Plus}
+            needs={["write", "repositories"]}
+            onClick={() => open(<RepositoryDialog onClose={close} />)}
+          >
+            Create repository
+          </Button>
+        </>
       }
     >
       {unsaved.length > 0 && (

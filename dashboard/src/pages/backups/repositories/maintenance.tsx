@@ -65,7 +65,8 @@ export function SyncDialog({ repository, others, onClose }: Props & { others: st
 /** Gives the hosts of one site, or of all sites, new keys for their backups. */
 export function RotateKeysDialog({ onClose }: { onClose: () => void }) {
   const [site, setSite] = useState("");
-  const rotate = () => unwrap(api.POST("/api/v1/backup-keys/rotate", { body: { site: site || null } }));
+  const rotate = () =>
+    unwrap(api.POST("/api/v1/backup-keys/rotate", { body: { site: site || null } }));
   return (
     <FormDialog title="Rotate backup keys" submitLabel="Rotate" onSubmit={rotate} onClose={onClose}>
       <TextField
