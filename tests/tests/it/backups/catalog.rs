@@ -77,6 +77,7 @@ mod long {
 
     /// A backup waits while libvirtd is down, and finishes without the control plane.
     fn interrupted_backup_continues(lab: &mut Lab) -> Result<()> {
+        run(lab, "repository edit default --direct")?;
         lab.hosts[0].libvirtd.as_mut().context("no libvirtd")?.kill()?;
         let start = || {
             let operation = run(lab, "backup create db --detach")?;

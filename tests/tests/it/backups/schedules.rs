@@ -50,6 +50,7 @@ mod long {
         testing::with_lab(plan, CpuLoad::Low, |lab| {
             let fleet = lab.fleet();
             lab.add_repository()?;
+            cli(&fleet, "repository edit default --direct", &[])?;
             fleet.import_disk("sector", &lab.guest)?;
             for vm in ["db", "spare"] {
                 create_vm(lab, vm, "sector")?;

@@ -114,7 +114,7 @@ impl Model<'_> {
     /// Compares the content of the disk files of `vm` with the model.
     pub(super) fn check_files(&self, vm: &VmView) -> Result<()> {
         for name in self.disks.keys() {
-            let mut compare = Command::new("qemu-img");
+            let mut compare = self.lab.hosts[self.host].space.command("qemu-img", &[])?;
             compare.args(["compare", "--force-share", "-f", "qcow2", "-F", "raw"]);
             process::output(compare.arg(self.disk_file(vm, name)).arg(self.expected_file(name)?))?;
         }
@@ -127,7 +127,7 @@ impl Model<'_> {
 
     fn disk_file(&self, vm: &VmView, name: &str) -> PathBuf {
         let file = if name == ROOT { "disk.qcow2".into() } else { format!("data-{name}.qcow2") };
-        self.lab.hosts[self.host].vm_dir(&vm.meta.id.to_string()).join(file)
+        self.lab.hosts[self.host].space.dir().join(format!("agent/vms/{}/{file}", vm.meta.id))
     }
 
     /// Writes the model's content of a disk to a file.
