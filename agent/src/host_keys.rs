@@ -42,8 +42,8 @@ const UNLOCK_KEY: &str = "/run/novacron/unlock.key";
 #[derive(Debug, thiserror::Error)]
 pub enum HostKeyError {
     #[error(
-        "cannot unseal {} with the TPM: {cause}. No VM is touched. If the TPM was cleared or replaced, create a \
-         token with `novacron token create --role host --host NAME`, and run `novacron-agent join --again TOKEN`",
+        "cannot unseal {} with the TPM. No VM is touched. If the TPM was cleared or replaced, create a \
+         token with `novacron token create --role host --host NAME`, and run `novacron-agent join --again TOKEN`. The cause: {cause}",
         path.display()
     )]
     Unseal { path: PathBuf, cause: io::Error },

@@ -28,7 +28,7 @@ pub(crate) struct Tracking {
 /// Why the changes of a disk are unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FullRead {
-    #[error("there is no earlier backup to compare with")]
+    #[error("there is no earlier backup with the current key to compare with")]
     NoParent,
     #[error("the disk was resized")]
     Resized,

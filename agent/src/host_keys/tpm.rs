@@ -19,9 +19,10 @@ const PRIMARY_ATTRIBUTES: &str =
 const SEALED_ATTRIBUTES: &str = "fixedtpm|fixedparent|userwithauth|noda";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A `TPM2B_PUBLIC` and a `TPM2B_PRIVATE`.
+/// A `TPM2B_PUBLIC` and a `TPM2B_PRIVATE`, and the device that made them.
 #[derive(Serialize, Deserialize)]
 struct SealedKey {
+    device: String,
     public: Vec<u8>,
     private: Vec<u8>,
 }
@@ -51,8 +52,11 @@ pub(super) fn seal(device: &str, key: &SymmetricKey) -> io::Result<Vec<u8>> {
         &key.0,
     )?;
     let read = |name| fs::read(tpm.dir.path().join(name));
-    let sealed =
-        serde_json::to_vec(&SealedKey { public: read("public")?, private: read("private")? })?;
+    let sealed = serde_json::to_vec(&SealedKey {
+        device: device.to_owned(),
+        public: read("public")?,
+        private: read("private")?,
+    })?;
     match unseal(device, &sealed)? == *key {
         true => Ok(sealed),
         false => Err(io::Error::other("the TPM returned another key")),
@@ -60,8 +64,8 @@ pub(super) fn seal(device: &str, key: &SymmetricKey) -> io::Result<Vec<u8>> {
 }
 
 pub(super) fn unseal(setting: &str, sealed: &[u8]) -> io::Result<SymmetricKey> {
-    let SealedKey { public, private } = serde_json::from_slice(sealed)?;
-    let tpm = TpmSession::open(device(setting).unwrap_or(DEFAULT_DEVICE))?;
+    let SealedKey { device: former, public, private } = serde_json::from_slice(sealed)?;
+    let tpm = TpmSession::open(device(setting).unwrap_or(&former))?;
     fs::write(tpm.dir.path().join("public"), public)?;
     fs::write(tpm.dir.path().join("private"), private)?;
     tpm.run("tpm2_load -C primary -u public -r private -c sealed", &[])?;

@@ -1,6 +1,5 @@
 //! `encryption`: compares the time to start, back up and migrate an encrypted and a plain VM.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -53,11 +52,8 @@ pub(crate) fn run() -> Result<()> {
         let vm = show(project)?;
         let host = lab.host(vm.host.context("no host")?.name.as_str())?;
         let write = format!("write -q -s {} 1M {DATA_MIB}M", data.display());
-        process::output(
-            Command::new("qemu-io")
-                .args(["-c", &write])
-                .arg(host.boot_disk(&vm.meta.id.to_string())),
-        )?;
+        let disk = format!("{}/agent/vms/{}/disk.qcow2", host.space.dir().display(), vm.meta.id);
+        process::output(&mut host.space.command("qemu-io", &["-c", &write, &disk])?)?;
         for (line, times) in
             ["vm start vm", "backup create vm", "vm migrate vm"].into_iter().zip(&mut times)
         {

@@ -114,7 +114,7 @@ conditions! {
         "host-labels-unassigned": Warning, GENERAL, each!(host_labels_unassigned),
             "assign them with `novacron host label NAME --reported` and a site with `novacron host move`, or remove them from its agent.toml";
         "host-keys-unsealed": Warning, GENERAL, each!(host_keys_unsealed),
-            "give it a TPM 2.0 and restart its agent, or run `novacron site edit NAME --encryption strict`";
+            "give it a TPM 2.0 and restart its agent, or make its site strict with `novacron site edit SITE --encryption strict`";
         "host-in-maintenance": Notice, None, each!(host_in_maintenance),
             "run `novacron host uncordon NAME` after the maintenance";
         "host-joining": Notice, GENERAL, each!(host_joining),
@@ -135,7 +135,7 @@ conditions! {
         "vm-replica-stale": Warning, GENERAL, each!(vm_replica), "run `novacron vm show NAME` for the reason";
         "vm-unprotected": Warning, GENERAL, each!(vm_unprotected), "run `novacron site show` for the VM's site";
         "vm-not-encrypted": Warning, GENERAL, each!(vm_not_encrypted),
-            "restart or migrate it; the log of its host's agent says why that fails";
+            "start, restart or migrate it; if it stays so, read the log of its host's agent";
         "vm-machine-type": Notice, None, each!(vm_machine_type),
             "remove any version from the VM's `machine`, run `novacron vm repin NAME`, and restart it";
         "group-short": Warning, GENERAL, each!(group_short), "run `novacron group show NAME`";

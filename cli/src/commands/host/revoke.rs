@@ -21,7 +21,9 @@ pub(super) fn report(invocation: &Invocation, revoked: &JsonResponse<HostRevocat
         ]);
     }
     let name = &host.meta.name;
-    let mut text = format!("{name} is revoked\n\n");
+    let mut text = format!(
+        "{name} is revoked, and its backup and storage keys are rotated. Its most recent backups are now untrusted.\n\n"
+    );
     text += &invocation.output.table_or(&table, "no exposed resources are visible to you");
     if *omitted > 0 {
         let _ = writeln!(text, "and {omitted} object(s) that you may not read");

@@ -83,7 +83,7 @@ pub(crate) fn run(
 pub(crate) fn send(socket: &Path, request: &LocalRequest) -> CliResult<(Value, LocalResponse)> {
     let value = round_trip(socket, request).map_err(|error| {
         CliError::new(format!("cannot connect to the agent at {}: {error}", socket.display()))
-            .hint("run the command as root on the host, and check that novacron-agent is running")
+            .hint("run the command as root on the host, and check that `systemctl status novacron-agent` says `running`, not `locked`")
     })?;
     let response = serde_json::from_value(value.clone())
         .map_err(|error| CliError::new(format!("cannot parse the agent's response: {error}")))?;

@@ -57,7 +57,7 @@ fn attach(socket: &Path, vm: &str, kind: ConsoleKind) -> CliResult<UnixStream> {
             "cannot open a console through the agent at {}: {error}",
             socket.display()
         ))
-        .hint("run the command as root on the host, and check that novacron-agent is running")),
+        .hint("run the command as root on the host, and check that `systemctl status novacron-agent` says `running`, not `locked`")),
     }
 }
 

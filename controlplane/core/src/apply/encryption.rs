@@ -4,7 +4,6 @@ use novacron_protocol::storage::encryption::SiteEncryption;
 use novacron_protocol::{HostId, Name};
 
 use crate::apply::transaction::Transaction;
-use crate::constraints::filter::FilterReason;
 use crate::outcome::Rejection;
 use crate::resources::host::Host;
 use crate::resources::vm::{Vm, VmKey};
@@ -50,8 +49,9 @@ impl Transaction<'_> {
 fn check_can_encrypt(vm: &Vm, host: &Host) -> Result<(), Rejection> {
     match host.unencryptable_pools(vm).next() {
         Some(pool) => Err(conflict!(
-            "cannot encrypt {vm} on {host}: {}",
-            FilterReason::CannotEncrypt(pool.cloned())
+            "cannot encrypt {vm}: {} of {host} is not on a local ext4 file system with the feature `encrypt`, \
+             which `tune2fs -O encrypt DEVICE` enables",
+            pool.map_or("the default directory".to_owned(), |pool| format!("pool {pool}"))
         )),
         None => Ok(()),
     }

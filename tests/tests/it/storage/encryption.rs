@@ -213,6 +213,15 @@ fn host_unlocks_with_its_own_tpm_and_in_a_strict_site_with_a_peer() -> Result<()
         lab.hosts[0].agent.start()?;
         await_data(&lab.hosts[0], &db, SECRET)?;
 
+        // Planned work on the TPM needs no new join.
+        for device in ["none", "swtpm:port=2321"] {
+            lab.hosts[0].power_off()?;
+            lab.hosts[0].set_tpm(device)?;
+            power_on(&mut lab.hosts[0])?;
+            await_data(&lab.hosts[0], &db, SECRET)?;
+            assert_eq!(lab.hosts[0].data().join("host.key").exists(), device != "none");
+        }
+
         run(lab, "site edit shop --encryption strict")?;
         wait::for_true("both hosts to be strict", LIMIT, || {
             Ok(lab.hosts.iter().all(|it| it.data().join("site.keys").exists()))

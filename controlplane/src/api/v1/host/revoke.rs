@@ -47,7 +47,14 @@ fn describe(state: &State, id: ResourceId) -> Option<ExposedObject> {
         ResourceId::Repository(id) => advise::<RepositorySpec>(
             state,
             id,
-            "change the credentials of its storage if the host had direct access; sync backups of release 0.2.0 to a new repository",
+            match state.repository(id)?.spec.is_scoped {
+                true => {
+                    "the host had direct access: change the storage's credentials, or remove the host from its export"
+                }
+                false => {
+                    "the host had its key, which cannot change: sync the backups to a new repository, and change the storage's credentials"
+                }
+            },
         ),
         ResourceId::Pool(id) => advise::<StoragePoolSpec>(
             state,

@@ -353,6 +353,12 @@ async fn change_volume(
         VolumeRequest::Move { id, .. } => (*id, None, None),
         VolumeRequest::Delete { id } | VolumeRequest::Trash { id } => (*id, Some(*id), None),
     };
+    // A request that cannot reach the host must not hold quota.
+    let state = ctx.api.cluster.state();
+    if let Some(absent) = state.host(host).filter(|it| size.is_some() && !it.is_connected()) {
+        return Err(ApiError::new(ProblemCode::Unavailable, format!("{absent} is not connected")));
+    }
+    drop(state);
     // Record the volume change in the cluster state before asking the host to make it. If the
     // change is a deletion, this stops VMs from attaching the volume in the meantime.
     let reserved = size.map(|size| (id, size));
