@@ -11,20 +11,30 @@ mod fscrypt;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use novacron_protocol::ByteCount;
 use novacron_protocol::VmId;
 use novacron_protocol::identity::secret::SymmetricKey;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags};
+use std::ffi::OsStr;
+use std::sync::LazyLock;
+use uuid::Uuid;
 
 use self::fscrypt::KeyId;
 pub(crate) use self::fscrypt::is_encrypted;
 
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Space that a conversion leaves free for the running guests.
+const RESERVE_BYTES: u64 = 256 << 20;
+/// Start of the name of a conversion's working directory.
+const WORK_PREFIX: &str = "novacron-converting-";
+static OWN_WORK_PREFIX: LazyLock<String> =
+    LazyLock::new(|| format!("{WORK_PREFIX}{}-", Uuid::new_v4().simple()));
 
 #[derive(Debug)]
 struct Policy {
@@ -76,9 +86,14 @@ pub(crate) fn is_locked(dir: &Path) -> bool {
         && fscrypt::key_of(dir).is_ok_and(|key| key.is_some_and(|it| !unlock(dir).contains(&it)))
 }
 
-/// Returns the VM that `dir` is named after, if it is encrypted.
+/// Returns the VM that `dir` is named after, if `dir` must be encrypted.
+///
+/// A VM or replica from before its policy is converted as a whole. Until then its files must be able to move
+/// between its directories without a copy, which could delay a failover or fill the disk.
 pub(crate) fn owner_of(dir: &Path) -> Option<VmId> {
-    dir.file_name()?.to_str()?.parse().ok().filter(|vm| applies_to(*vm))
+    let vm = dir.file_name()?.to_str()?.parse().ok()?;
+    let is_new = || homes_of(vm).iter().all(|home| !home.is_dir());
+    (encrypted_home(vm).is_some() || is_required(vm) && is_new()).then_some(vm)
 }
 
 /// Creates the encrypted directory `dir` for `vm`, unless it exists. Its parent must exist.
@@ -109,39 +124,65 @@ pub(crate) fn convert_for(path: &Path, dir: &Path) -> io::Result<()> {
 }
 
 fn convert_with(path: &Path, key: KeyId) -> io::Result<()> {
-    // With fixed names, the next attempt removes what an interrupted one has left.
-    let [draft, copy] = [".encrypting", ".encrypted"].map(|ending| {
-        let mut name = path.as_os_str().to_owned();
-        name.push(ending);
-        PathBuf::from(name)
-    });
-    let clean_up = || [&draft, &copy].into_iter().try_for_each(|it| remove(it));
-    clean_up()?;
-    let replace = || {
-        DirBuilder::new().mode(0o700).create(&draft)?;
-        fscrypt::set_policy(&draft, key)?;
-        let (mut command, inner) = (Command::new("cp"), draft.join("copy"));
-        command.args(["--recursive", "--no-dereference", "--sparse=always"]).arg(path).arg(&inner);
-        novacron_process::stdout(novacron_process::run(&mut command, &[], COPY_TIMEOUT)?)?;
-        fs::rename(&inner, &copy)?;
-        rustix::fs::syncfs(File::open(&draft)?)?;
-        rustix::fs::renameat_with(CWD, &copy, CWD, path, RenameFlags::EXCHANGE)?;
-        novacron_atomic_file::sync_parent(path)
-    };
-    replace().and(clean_up())
+    let needed: u64 = tree(path, 3)
+        .iter()
+        .filter_map(|it| it.symlink_metadata().ok())
+        .map(|it| it.blocks() * 512)
+        .sum();
+    let space = rustix::fs::statvfs(parent(path))?;
+    if space.f_bavail * space.f_frsize < needed + RESERVE_BYTES {
+        let text = format!(
+            "encrypting {} needs {} of free space",
+            path.display(),
+            ByteCount(needed + RESERVE_BYTES)
+        );
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+    }
+    let work = tempfile::Builder::new().prefix(&*OWN_WORK_PREFIX).tempdir_in(parent(path))?;
+    let (draft, copy) = (work.path().join("draft"), work.path().join("copy"));
+    DirBuilder::new().mode(0o700).create(&draft)?;
+    fscrypt::set_policy(&draft, key)?;
+    let (mut command, inner) = (Command::new("cp"), draft.join("copy"));
+    command.args(["--recursive", "--no-dereference", "--sparse=always"]).arg(path).arg(&inner);
+    novacron_process::stdout(novacron_process::run(&mut command, &[], COPY_TIMEOUT)?)?;
+    fs::rename(&inner, &copy)?;
+    rustix::fs::syncfs(File::open(&draft)?)?;
+    rustix::fs::renameat_with(CWD, &copy, CWD, path, RenameFlags::EXCHANGE)?;
+    novacron_atomic_file::sync_parent(path)?;
+    work.close()
 }
 
-fn remove(path: &Path) -> io::Result<()> {
-    match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(_) => Ok(()),
+/// Removes what the conversions of earlier processes have left below `dir`: an unfinished copy, or the plain original.
+pub(crate) fn remove_leftovers(dir: &Path) {
+    let is_left =
+        |name: &str| name.starts_with(WORK_PREFIX) && !name.starts_with(&*OWN_WORK_PREFIX);
+    for path in
+        tree(dir, 3).iter().filter(|it| it.file_name().and_then(OsStr::to_str).is_some_and(is_left))
+    {
+        if let Err(error) = fs::remove_dir_all(path) {
+            tracing::warn!(path = %path.display(), %error, "cannot remove the rest of an interrupted conversion");
+        }
     }
 }
 
+/// Lists `path` and what is at most `depth` levels below it. Follows no symbolic link.
+pub(crate) fn tree(path: &Path, depth: u8) -> Vec<PathBuf> {
+    let entries =
+        (depth > 0).then(|| fs::read_dir(path).ok()).flatten().into_iter().flatten().flatten();
+    let below = entries.flat_map(|it| {
+        tree(&it.path(), if it.file_type().is_ok_and(|it| it.is_dir()) { depth - 1 } else { 0 })
+    });
+    below.chain([path.to_owned()]).collect()
+}
+
+/// The main directories that `vm` and its replica would have.
+fn homes_of(vm: VmId) -> Vec<PathBuf> {
+    POLICY.lock().homes.iter().map(|home| home.join(vm.to_string())).collect()
+}
+
 fn encrypted_home(vm: VmId) -> Option<PathBuf> {
-    let homes = Some(POLICY.lock()).filter(|it| !it.keys.is_empty())?.homes.clone();
-    homes.iter().map(|home| home.join(vm.to_string())).find(|dir| is_encrypted(dir))
+    let has_keys = !POLICY.lock().keys.is_empty();
+    has_keys.then(|| homes_of(vm).into_iter().find(|dir| is_encrypted(dir))).flatten()
 }
 
 /// Chooses the key for the new `path`. All files of a VM share one, or they could not be moved between its directories.

@@ -33,6 +33,8 @@ use crate::files::{self, Fsync};
 use crate::{blocking, encryption, journal};
 
 const HOST_KEY: &str = "host.key";
+/// Names the host while its identity cannot be read.
+const HOST_ID: &str = "host.id";
 const SITE_KEYS: &str = "site.keys";
 const STORAGE_KEYS: &str = "storage.keys";
 /// Keeps the unlock key until the next boot, so that the agent can restart without help.
@@ -107,6 +109,20 @@ impl HostKeys {
             keys.offer_unlock_key(&SymmetricKey(key));
         }
         Ok(keys)
+    }
+
+    /// Records which host the sealed files belong to.
+    pub(crate) fn record_host(&self, host: HostId) -> io::Result<()> {
+        match self.is_sealed() && Self::recorded_host(&self.dir) != Some(host) {
+            true => {
+                files::replace(&self.dir.join(HOST_ID), host.to_string().as_bytes(), Fsync::Yes)
+            }
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn recorded_host(data_dir: &Path) -> Option<HostId> {
+        fs::read_to_string(data_dir.join(HOST_ID)).ok()?.parse().ok()
     }
 
     /// Moves away the files that a lost TPM has sealed, so that the host can join again. Returns their new directory.

@@ -161,6 +161,7 @@ pub async fn run_with(
     let Peer::Host(host_id) = identity.peer() else {
         return Err(RunError::NotAHost(data_dir.display().to_string()));
     };
+    keys.record_host(host_id).map_err(HostKeyError::from)?;
     let identity = IdentityStore::new(identity);
     let members = MembersFile::open(&data_dir)?;
     let bind = || {

@@ -84,17 +84,14 @@ pub async fn join(
         return Err(HostJoinError::WrongRole);
     }
     make_dir(dir)?;
-    match HostKeys::open(config) {
-        Err(HostKeyError::Unseal { cause, .. }) if mode == JoinMode::Rejoin => {
-            let aside = HostKeys::set_aside(dir)?;
-            tracing::warn!(%cause, to = %aside.display(), "moved the keys that the TPM cannot unseal");
-            HostKeys::open(config)?
-        }
-        opened => opened?,
+    // The TPM may only be unavailable, so its files stay until the join has succeeded.
+    let is_lost = match HostKeys::open(config) {
+        Err(HostKeyError::Unseal { .. }) if mode == JoinMode::Rejoin => true,
+        opened => opened.map(|_| false)?,
     };
     let before = Identity::load(dir).ok();
     check_existing_identity(before.as_ref(), token, mode)?;
-    let key = KeyRequest::load_or_generate(dir)?;
+    let key = if is_lost { KeyRequest::generate() } else { KeyRequest::load_or_generate(dir) }?;
     let name = config.host_name().map_err(HostJoinError::Config)?;
     let request = JoinRequest {
         token: token.id,
@@ -112,13 +109,19 @@ pub async fn join(
         }
     };
     let HostWelcome { cluster, host, certificate, trust, members } = welcome;
-    let (ours, theirs) = (before.as_ref().map(Identity::peer), Peer::Host(host));
+    let recorded = || HostKeys::recorded_host(dir).filter(|_| is_lost).map(Peer::Host);
+    let (ours, theirs) = (before.as_ref().map(Identity::peer).or_else(recorded), Peer::Host(host));
     if let Some(ours) = ours.filter(|ours| *ours != theirs) {
         return Err(HostJoinError::OtherHost { ours, theirs });
     }
     let mut identity = key.into_identity_with(&certificate, trust)?;
     if let Some(before) = &before {
         identity.inherit(before);
+    }
+    if is_lost {
+        let aside = HostKeys::set_aside(dir)?;
+        tracing::warn!(to = %aside.display(), "moved the files that the TPM cannot unseal");
+        HostKeys::open(config)?;
     }
     // Save the identity last, because its presence marks the host as joined.
     MembersFile::create(dir, &members)?;

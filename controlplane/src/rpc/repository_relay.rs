@@ -30,6 +30,10 @@ const REQUEST_BYTES_MIN: u32 = 2 << 20;
 const RESPONSE_BYTES: u32 = 10 << 20;
 /// After this time, a host that stalls loses its share of the memory.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long a request waits for its turn in a repository, which may hang.
+const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Requests in one repository's store at a time. Those that hang keep their memory, which others need.
+const REQUESTS_PER_REPOSITORY_MAX: usize = 16;
 /// A store is opened again after this time, which notices a remounted or replaced directory.
 const REOPEN_AFTER: Duration = Duration::from_secs(10);
 
@@ -41,6 +45,7 @@ pub struct RepositoryRelay {
     auditor: Auditor,
     memory: Arc<Semaphore>,
     shares: Mutex<BTreeMap<HostId, Weak<Semaphore>>>,
+    turns: Mutex<BTreeMap<ObjectId, Weak<Semaphore>>>,
     stores: Arc<Mutex<BTreeMap<(ObjectId, LogIndex), OpenStore>>>,
 }
 
@@ -48,9 +53,9 @@ type OpenStore = (Instant, Arc<dyn ObjectStore>);
 
 impl RepositoryRelay {
     pub fn new(cluster: ClusterHandle, keyring: Keyring, auditor: Auditor) -> Self {
-        let (memory, (shares, stores)) =
+        let (memory, (shares, turns, stores)) =
             (Arc::new(Semaphore::new(BUFFER_BYTES)), Default::default());
-        Self { cluster, keyring, auditor, memory, shares, stores }
+        Self { cluster, keyring, auditor, memory, shares, turns, stores }
     }
 
     /// Returns the key of a scope from which a VM on `host` is being restored.
@@ -130,8 +135,13 @@ impl RepositoryRelay {
             return Err(outage("the site's backup keys have been rotated"));
         }
         let (stores, version) = (Arc::clone(&self.stores), (access.id, repository.meta.generation));
+        let turn =
+            shared_semaphore(&self.turns, access.id, REQUESTS_PER_REPOSITORY_MAX).acquire_owned();
+        let turn = tokio::time::timeout(TURN_TIMEOUT, turn)
+            .await
+            .map_err(|_| outage("the repository does not respond"))?;
         let work = move || {
-            let _permits = permits;
+            let _permits = (permits, turn);
             stores.lock().retain(|_, (opened, _)| opened.elapsed() < REOPEN_AFTER);
             let cached = stores.lock().get(&version).map(|(_, store)| Arc::clone(store));
             let store = match cached {
@@ -154,14 +164,7 @@ impl RepositoryRelay {
 
     /// Waits until `bytes` of memory are free, first in the share of `host` and then on the member.
     async fn reserve(&self, host: HostId, bytes: u32) -> Arc<[Option<OwnedSemaphorePermit>; 2]> {
-        let share = {
-            let mut shares = self.shares.lock();
-            shares.retain(|_, share| share.strong_count() > 0);
-            let new = || Arc::new(Semaphore::new(RELAYED_OBJECT_BYTES_MAX as usize));
-            let share = shares.get(&host).and_then(Weak::upgrade).unwrap_or_else(new);
-            shares.insert(host, Arc::downgrade(&share));
-            share
-        };
+        let share = shared_semaphore(&self.shares, host, RELAYED_OBJECT_BYTES_MAX as usize);
         let own = share.acquire_many_owned(bytes).await.ok();
         Arc::new([own, Arc::clone(&self.memory).acquire_many_owned(bytes).await.ok()])
     }
@@ -170,6 +173,20 @@ impl RepositoryRelay {
         let repository = self.cluster.state().repository(id).cloned();
         repository.ok_or_else(|| StoreError::Other("the repository was removed".to_owned()))
     }
+}
+
+/// Returns the semaphore of `key`, which exists while someone uses it.
+fn shared_semaphore<K: Ord>(
+    all: &Mutex<BTreeMap<K, Weak<Semaphore>>>,
+    key: K,
+    permits: usize,
+) -> Arc<Semaphore> {
+    let mut all = all.lock();
+    all.retain(|_, it| it.strong_count() > 0);
+    let found =
+        all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Semaphore::new(permits)));
+    all.insert(key, Arc::downgrade(&found));
+    found
 }
 
 fn outage(cause: impl ToString) -> StoreError {

@@ -4,7 +4,7 @@
 //! need not know about it. An encrypted file is [`MAGIC`], the key's fingerprint, and the output of [`encrypt`].
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -47,14 +47,7 @@ pub fn protect(path: &Path, key: Option<&SymmetricKey>) -> io::Result<()> {
     if key.map_or(!stored.starts_with(MAGIC), |key| stored.starts_with(&header(key))) {
         return Ok(());
     }
-    let mut old = File::options().write(true).open(path)?;
-    write(path, &read(path)?)?;
-    // The old content would otherwise stay in the disk's free space. An SSD may keep it regardless.
-    if old.metadata()?.nlink() == 0 {
-        old.write_all(&vec![0; stored.len()])?;
-        old.sync_data()?;
-    }
-    Ok(())
+    write(path, &read(path)?)
 }
 
 /// Reads a file of at most 1 MiB, and decrypts it if necessary.
@@ -75,20 +68,30 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it fails authentication"))
 }
 
-/// Atomically and durably replaces `path` with a file of mode 0600.
+/// Atomically and durably replaces `path` with a file of mode 0600, and overwrites the old file.
 ///
 /// # Errors
 /// If the file cannot be written.
 pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     let encrypted =
         WRITE_KEYS.lock().get(path).map(|key| [header(key), encrypt(key, MAGIC, content)].concat());
-    novacron_atomic_file::replace(path, encrypted.as_deref().unwrap_or(content), Fsync::Yes)
+    let old = File::options().write(true).open(path);
+    novacron_atomic_file::replace(path, encrypted.as_deref().unwrap_or(content), Fsync::Yes)?;
+    // The old keys would otherwise stay in the disk's free space. An SSD may keep them regardless.
+    if let Ok(mut old) = old
+        && let Some(found) = Some(old.metadata()?).filter(|it| it.nlink() == 0)
+    {
+        old.write_all(&vec![0; found.len().min(BYTES_MAX) as usize])?;
+        old.sync_data()?;
+    }
+    Ok(())
 }
 
 fn read_stored(path: &Path) -> io::Result<Vec<u8>> {
-    let mut stored = Vec::new();
-    File::open(path)?.take(BYTES_MAX).read_to_end(&mut stored)?;
-    Ok(stored)
+    let (file, mut stored) = (File::open(path)?, Vec::new());
+    (&file).take(BYTES_MAX).read_to_end(&mut stored)?;
+    // A file that was replaced meanwhile may have been overwritten.
+    if file.metadata()?.nlink() == 0 { fs::read(path) } else { Ok(stored) }
 }
 
 fn header(key: &SymmetricKey) -> Vec<u8> {
@@ -97,8 +100,6 @@ fn header(key: &SymmetricKey) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::generate_key;
 

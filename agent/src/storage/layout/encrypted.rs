@@ -4,22 +4,24 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use novacron_protocol::VmId;
 use novacron_protocol::storage::encryption::EncryptionReport;
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ByteCount, VmId};
 
 use super::firmware::LIBVIRT_DIR;
 use super::replicas::{REPLICAS, vms_in};
-use super::{VmFiles, disk, pools_in};
-use crate::disk::{StorageError, StorageResult, allocated_bytes, require_space};
+use super::{VmFiles, pools_in};
+use crate::disk::{StorageError, StorageResult};
 use crate::encryption::{self, is_encrypted};
 use crate::files;
 
 impl VmFiles {
     /// Fails if the files of `vm` cannot be read, or would be written without the encryption that it needs.
     pub(super) fn check_encryption(&self, vm: &DesiredVm) -> StorageResult<()> {
-        if encryption::is_locked(&self.of(vm.id)) {
-            let dir = self.of(vm.id);
+        let local = pools_in(vm).into_iter().filter(|pool| !self.dirs.is_shared(Some(pool)));
+        let mut dirs =
+            local.filter_map(|pool| self.dir_of(vm.id, Some(pool)).ok()).chain([self.of(vm.id)]);
+        if let Some(dir) = dirs.find(|dir| encryption::is_locked(dir)) {
             return Err(StorageError::Unavailable(format!(
                 "this host lacks the key of {}",
                 dir.display()
@@ -55,18 +57,15 @@ impl VmFiles {
     /// logged: the data is as safe as before, and the control plane reports the VM.
     pub(crate) fn encrypt_existing(vm: VmId, dirs: &[PathBuf]) {
         for dir in dirs.iter().filter(|dir| encryption::is_required(vm) && is_plain_dir(dir)) {
-            let bytes = ByteCount(files_in(dir).map(|file| allocated_bytes(&file)).sum());
-            tracing::info!(%vm, dir = %dir.display(), %bytes, "encrypting existing files");
-            match require_space(dir, bytes)
-                .and_then(|()| encryption::convert(dir, vm).map_err(disk))
-            {
+            tracing::info!(%vm, dir = %dir.display(), "encrypting existing files");
+            match encryption::convert(dir, vm) {
                 Ok(()) => files::restrict_files(dir),
                 Err(error) => tracing::warn!(%vm, %error, "cannot encrypt existing files"),
             }
         }
     }
 
-    /// Examines all local pools.
+    /// Examines all local pools, and finishes the clean-up of interrupted conversions.
     pub(crate) fn encryption_report(&self) -> EncryptionReport {
         let libvirt = Path::new(LIBVIRT_DIR);
         let (mut report, mut plain) = (EncryptionReport::default(), BTreeSet::new());
@@ -76,6 +75,7 @@ impl VmFiles {
                 && (!libvirt.exists() || encryption::is_supported(libvirt))
             {
                 report.pools.insert(pool);
+                [&dir, &*self.swtpm_dir].into_iter().for_each(encryption::remove_leftovers);
             }
             parents.extend([dir.join(REPLICAS), dir]);
         }
@@ -98,12 +98,7 @@ impl VmFiles {
 
     /// Whether `vms_dir` holds an encrypted VM, replica, volume or trash entry.
     pub(crate) fn has_encrypted_files(vms_dir: &Path) -> bool {
-        fn within(dir: &Path, depth: u8) -> bool {
-            depth > 0
-                && files_in(dir)
-                    .any(|it| !it.is_symlink() && (is_encrypted(&it) || within(&it, depth - 1)))
-        }
-        within(vms_dir, 3)
+        encryption::tree(vms_dir, 3).iter().any(|it| !it.is_symlink() && is_encrypted(it))
     }
 }
 

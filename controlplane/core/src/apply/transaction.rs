@@ -54,6 +54,8 @@ pub(crate) struct Transaction<'a> {
     pub(crate) awaited: Vec<Operation>,
     /// Whether the request being executed is the head of its VM's queue.
     pub(crate) is_dequeuing: bool,
+    /// Whether a recovery plan is creating its VMs, which snapshots or the trash must not prevent.
+    pub(crate) is_recovering: bool,
     /// When the VMs that the command moves were taken over, by the clocks of their new hosts.
     pub(crate) taken_over_at: BTreeMap<VmId, Timestamp>,
 }
@@ -73,6 +75,7 @@ impl<'a> Transaction<'a> {
             vacated,
             awaited: Vec::new(),
             is_dequeuing: false,
+            is_recovering: false,
             taken_over_at: BTreeMap::new(),
         }
     }

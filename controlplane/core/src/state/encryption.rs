@@ -25,7 +25,13 @@ pub(crate) struct StorageKeyLedger {
     pub(crate) master: Option<Sealed>,
     /// Number of revocations, for each host that has had one.
     pub(crate) generations: OrdMap<HostId, u32>,
+    /// Number of restores of the control plane since `master` was created.
+    pub(crate) restores: u32,
 }
+
+/// A restore forgets the revocations since its backup. It skips this many generations, so that hosts
+/// still get the keys that they have used since.
+const GENERATIONS_PER_RESTORE: u32 = 8;
 
 impl Host {
     pub fn encryption(&self) -> Option<&EncryptionReport> {
@@ -54,6 +60,7 @@ impl State {
     /// The generation of the storage key that `host` uses for new VMs.
     pub fn storage_key_generation(&self, host: HostId) -> u32 {
         self.storage_keys.generations.get(&host).copied().unwrap_or_default()
+            + self.storage_keys.restores * GENERATIONS_PER_RESTORE
     }
 
     /// Whether any project or site asks for encryption.
@@ -99,7 +106,8 @@ impl State {
 
     /// Whether `host` would have to encrypt `vm`, and cannot.
     pub(crate) fn lacks_encryption(&self, vm: &Vm, host: &Host) -> bool {
-        self.must_encrypt(vm.meta.project.as_str(), host)
+        let is_encrypted = host.encryption().is_some_and(|it| it.vms.contains(&vm.meta.id));
+        (is_encrypted || self.must_encrypt(vm.meta.project.as_str(), host))
             && host.unencryptable_pools(vm).next().is_some()
     }
 
@@ -127,7 +135,10 @@ impl State {
         );
         let policy = self.site_encryption(host);
         let is_strict = policy == SiteEncryption::Strict;
-        (policy != SiteEncryption::Off || !vms.is_empty())
+        // The pools of a reinstalled host can hold files from a policy that has ended.
+        let may_lack_keys =
+            self.storage_keys.master.is_some() && self.rejoined.contains_key(&host.meta.id);
+        (policy != SiteEncryption::Off || !vms.is_empty() || may_lack_keys)
             .then(|| Box::new(DesiredEncryption { vms, is_strict, ..DesiredEncryption::default() }))
     }
 

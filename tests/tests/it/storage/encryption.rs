@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::storage::trash::TrashKind;
-use novacron_tests::lab::agent::{Host, rejoin_token};
+use novacron_tests::lab::agent::{Host, host_token, rejoin_token};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
@@ -115,8 +115,11 @@ fn no_feature_leaves_plain_data_on_a_host() -> Result<()> {
         ensure!(is_on_disk(host_of(lab, "old")?, PUBLIC)?);
         run(lab, "project edit default --encrypt")?;
         assert_eq!(lab.fleet().vm("old")?.encryption, Some(VmEncryption::Pending));
+        let left = host_of(lab, "old")?.data().join("vms/novacron-converting-by-a-killed-agent");
+        fs::create_dir_all(left.join("copy"))?;
         run(lab, "vm stop old --force; vm start old")?;
         await_encrypted(lab, "old")?;
+        ensure!(!left.exists());
         await_data(host_of(lab, "old")?, &old, PUBLIC)?;
 
         let db = create(lab, "db", SECRET, "")?;
@@ -209,6 +212,11 @@ fn host_unlocks_with_its_own_tpm_and_in_a_strict_site_with_a_peer() -> Result<()
         ensure!(fs::read(lab.hosts[0].boot_disk(&db)).is_err());
         lab.hosts[0].agent.kill()?;
         wait::until("the member", LIMIT, || run(lab, "host revoke h1").map(Some))?;
+        let refused = lab.hosts[0].join_again(&host_token(&lab.cli())?);
+        ensure!(
+            refused.is_err() && lab.hosts[0].data().join("storage.keys").exists(),
+            "it became another host"
+        );
         lab.hosts[0].join_again(&rejoin_token(&lab.cli(), "h1")?)?;
         lab.hosts[0].agent.start()?;
         await_data(&lab.hosts[0], &db, SECRET)?;
@@ -247,6 +255,17 @@ fn host_unlocks_with_its_own_tpm_and_in_a_strict_site_with_a_peer() -> Result<()
         await_log(&lab.hosts[0], "this host is locked", 3)?;
         std::thread::sleep(Duration::from_secs(3));
         ensure!(fs::read(lab.hosts[0].boot_disk(&db)).is_err());
+
+        // After a rejoin, both hosts have changed to the new unlock key.
+        lab.hosts[0].agent.kill()?;
+        lab.hosts[0].join_again(&rejoin_token(&lab.cli(), "h1")?)?;
+        lab.hosts[0].agent.start()?;
+        await_data(&lab.hosts[0], &db, SECRET)?;
+        lab.members[0].daemon.kill()?;
+        lab.hosts[0].power_off()?;
+        power_on(&mut lab.hosts[0])?;
+        await_data(&lab.hosts[0], &db, SECRET)?;
+        ensure!(lab.hosts[0].agent.count_in_log("bad VM assignments")? == 0);
         Ok(())
     })
 }

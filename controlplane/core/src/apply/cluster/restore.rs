@@ -105,6 +105,7 @@ impl Transaction<'_> {
         let first_generation = Generation(self.applied.0);
         let restore = RestoreInfo { at: self.clock, from, first_member, first_generation };
         self.last_restore = Some(restore);
+        self.storage_keys.restores += u32::from(self.storage_keys.master.is_some());
         // The nodes may have moved on since. Those with an unconfirmed package roll back.
         self.upgrade = None;
         let interrupted = OperationStatus::of(Some("the cluster was restored".to_owned()));

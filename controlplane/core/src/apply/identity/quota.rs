@@ -44,7 +44,7 @@ impl Transaction<'_> {
         let accounting = match quota {
             _ if quota == Quota::default() => return Ok(()),
             Quota { disk: None, backups: None, objects: None, .. } => Accounting::Vms,
-            _ if self.is_from_0_2 => Accounting::VmsAndVolumes,
+            _ if self.is_from_0_2 || self.is_recovering => Accounting::VmsAndVolumes,
             _ => Accounting::Everything,
         };
         let after = self.usage_after(project, change, accounting) + added;

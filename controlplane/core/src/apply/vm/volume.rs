@@ -89,6 +89,11 @@ impl Transaction<'_> {
         let project = self.project(vm.meta.project.as_str());
         let project = project.filter(|it| added > 0 && it.spec.quota.limits_volumes());
         let Some((project, host)) = project.zip(self.host_of(vm)) else { return Ok(()) };
+        if !self.is_from_0_2 && vm.status.seen.as_ref().is_some_and(|seen| seen.snapshots > 0) {
+            return Err(conflict!(
+                "cannot keep the disks of {vm} as volumes: its snapshots would stay in them, outside the quota; delete them first"
+            ));
+        }
         // The volumes of a shared pool must fit in the inventory of its manager.
         let pools = vm.disk_pools().filter_map(|(pool, _)| self.pool(pool?));
         let shared = pools.filter_map(|pool| {

@@ -190,7 +190,10 @@ impl Transaction<'_> {
             // No operation is started.
             operation: OperationId::from_uuid(from.id.as_uuid()),
         };
-        let mut vm = self.check_new_vm(&new)?;
+        self.is_recovering = true;
+        let checked = self.check_new_vm(&new);
+        self.is_recovering = false;
+        let mut vm = checked?;
         vm.status.pin.clone_from(&from.pin);
         vm.status.disk_ids.clone_from(&from.disk_ids);
         Ok(vm)
