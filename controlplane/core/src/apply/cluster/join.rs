@@ -186,12 +186,17 @@ impl Transaction<'_> {
     fn rejoin_host(&mut self, join: &Redemption, id: HostId) -> ApplyResult {
         let host = self.require_host(id)?;
         let message = format!("{host} rejoined; its earlier certificates are revoked");
+        let generation = host.status.generation;
         self.update_host(id, |status| {
             (status.key, status.lease.installation) = (Some(join.key), 0);
         });
         self.suspect_reinstall(id);
         self.fence_absent_peers(id);
         self.renew_enrolment(id);
+        // Its keys depend on its enrolment, and an agent refuses a changed set with a known generation.
+        if !self.is_from_0_2 && self.require_host(id)?.status.generation == generation {
+            self.resend_desired([id]);
+        }
         self.pki.absent.remove(&id);
         self.emit(EventKind::HostRejoined, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))

@@ -43,8 +43,6 @@ impl Transaction<'_> {
         self.update_host(id, |status| (status.revoked_at, status.exposed) = (None, Vec::new()));
         if !self.is_from_0_2 {
             self.resend_to_partners(id);
-            // Its keys depend on its enrolment, and an agent refuses a changed set with a known generation.
-            self.resend_desired([id]);
         }
     }
 
