@@ -68,12 +68,13 @@ export default function ProjectListPage() {
             sortBy: ({ name }) => name,
           },
           { header: "Description", secondary: true, cell: ({ spec }) => spec.description },
-          ...QUOTAS.map((quota) => ({
+          // The page of a project has the rest.
+          ...QUOTAS.slice(0, 4).map((quota) => ({
             header: quota.label,
             width: quota.key === "vms" || quota.key === "vcpus" ? 124 : 176,
             secondary: quota.key !== "vms",
             cell: (project: Project) => <QuotaMeter project={project} quota={quota} />,
-            sortBy: (project: Project) => project.usage[quota.key],
+            sortBy: (project: Project) => project.usage[quota.key] ?? 0,
           })),
         ]}
       />

@@ -35,7 +35,7 @@ export default function ProjectPage() {
           <>
             <div className="grid-stats">
               {QUOTAS.map(({ key, label, format }) => {
-                const used = project.usage[key];
+                const used = project.usage[key] ?? 0;
                 const limit = project.spec.quota?.[key];
                 return (
                   <Stat
