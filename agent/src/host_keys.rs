@@ -21,6 +21,7 @@ use novacron_encryption::{derive_key, generate_key, key_file};
 use novacron_protocol::HostId;
 use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::storage::encryption::{DesiredEncryption, unlock_key};
+use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_protocol::wire::site::DesiredSite;
 use novacron_transport::Identity;
 use parking_lot::Mutex;
@@ -189,9 +190,17 @@ impl HostKeys {
         self.current.lock().strict.as_ref()?.site.clone()
     }
 
-    /// The unlock key that this host keeps for `host`.
-    pub(crate) fn peer_key(&self, host: HostId) -> Option<SymmetricKey> {
-        self.current.lock().strict.as_ref()?.peer_keys.get(&host).cloned()
+    /// Answers the request of `host` for its unlock key.
+    pub(crate) fn answer(&self, host: HostId) -> CallResponse {
+        let key =
+            self.current.lock().strict.as_ref().and_then(|it| it.peer_keys.get(&host).cloned());
+        let Some(key) = key else {
+            return CallResponse::Rejected(CallRejection::Forbidden(
+                "this host keeps no key for it".to_owned(),
+            ));
+        };
+        tracing::info!(%host, "gave another host its unlock key");
+        CallResponse::Keys(vec![key])
     }
 
     /// Applies a desired state at once, and saves its keys in the background. The journal has them too.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use novacron_protocol::HostId;
 use novacron_protocol::identity::secret::SymmetricKey;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
@@ -27,17 +26,6 @@ use crate::host_keys::HostKeys;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Answers the request of `host` for its unlock key.
-pub(super) fn respond(keys: &HostKeys, host: HostId) -> CallResponse {
-    let Some(key) = keys.peer_key(host) else {
-        return CallResponse::Rejected(CallRejection::Forbidden(
-            "this host keeps no key for it".to_owned(),
-        ));
-    };
-    tracing::info!(%host, "gave another host its unlock key");
-    CallResponse::Keys(vec![key])
-}
 
 /// Waits until a member has sent the storage keys, or another host the unlock key, and `keys` are unlocked.
 pub(crate) async fn wait(
@@ -124,7 +112,7 @@ async fn call(session: &Session, request: &CallRequest) -> Option<Vec<SymmetricK
 async fn serve_calls(session: Session, keys: HostKeys, trust: TrustHandler) {
     while let Ok(call) = session.accept_call().await {
         let response = match (call.request(), session.peer()) {
-            (CallRequest::UnlockKey, Peer::Host(host)) => respond(&keys, host),
+            (CallRequest::UnlockKey, Peer::Host(host)) => keys.answer(host),
             (CallRequest::Trust { install }, Peer::Member(_)) => {
                 trust.clone().handle(install.clone()).await
             }

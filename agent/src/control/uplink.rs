@@ -37,7 +37,6 @@ use crate::control::members::own_address;
 use crate::control::rpc::RpcHandler;
 use crate::control::site_peers::SitePeers;
 use crate::control::trust::TrustHandler;
-use crate::control::unlock;
 use crate::disk::{StorageError, StorageResult};
 use crate::host_keys::HostKeys;
 use crate::migration::{MigrationDestination, MigrationSource};
@@ -422,7 +421,7 @@ async fn serve_host(
                     let reason = "hosts are not allowed to make this request".to_owned();
                     call.respond(&CallResponse::Rejected(CallRejection::Forbidden(reason))).await
                 }
-                CallRequest::UnlockKey if cluster.is_none() => call.respond(&unlock::respond(&keys, host)).await,
+                CallRequest::UnlockKey if cluster.is_none() => call.respond(&keys.answer(host)).await,
                 CallRequest::ImageChunk { file, index, ticket } if cluster.is_none() => {
                     images.serve_chunk(call, file, index, ticket).await
                 }

@@ -122,6 +122,7 @@ pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
         "agent/src/allocator.rs",
         "agent/src/disk/nbd.rs",
         "agent/src/hypervisor/libvirt",
+        "agent/src/encryption/fscrypt.rs",
         "agent/src/fencing/daemon/watchdog.rs",
         "bench/emulator/src/tun.rs",
         "storage/guest-files/src/guestfs.rs",
@@ -129,7 +130,7 @@ pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     if may.iter().any(|module| path.starts_with(module)) {
         return Vec::new();
     }
-    const RULE: &str = "only libvirt, libnbd and libguestfs calls, malloc tuning, the watchdog and the TUN device may be unsafe";
+    const RULE: &str = "only libvirt, libnbd and libguestfs calls, malloc tuning, fscrypt, the watchdog and the TUN device may be unsafe";
     let code = code_of(text);
     words(path, &code, &[("unsafe {", RULE), ("unsafe fn", RULE), ("unsafe impl", RULE)])
 }
