@@ -116,7 +116,7 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
 }
 
 /// Finds `unsafe` code outside the modules that may use it: libvirt, libnbd and libguestfs calls, malloc
-/// tuning, and the ioctls of the watchdog and the TUN device.
+/// tuning, and the ioctls of fscrypt, the watchdog and the TUN device.
 pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     let may = [
         "agent/src/allocator.rs",

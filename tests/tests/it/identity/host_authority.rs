@@ -52,6 +52,8 @@ fn host_gets_and_changes_nothing_of_another_site() -> Result<()> {
         fleet.cli.run_line("vm create victim --image secret --memory 64MiB --site central")?;
         fleet.cli.run_line("vm create till --image own --memory 64MiB --site edge")?;
         claim_labels(&mut lab)?;
+        // This ends once the host has accepted its latest desired set. An outdated one excuses any report.
+        fleet.cli.run_line("vm stop till --force")?;
         lab.hosts[ROGUE].agent.kill()?;
 
         let snapshot = || {
