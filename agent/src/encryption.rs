@@ -165,7 +165,7 @@ pub(crate) fn remove_leftovers(dir: &Path) {
     }
 }
 
-/// Lists `path` and what is at most `depth` levels below it. Follows no symbolic link.
+/// Lists `path` and its entries, down to `depth` levels. Follows no symbolic link.
 pub(crate) fn tree(path: &Path, depth: u8) -> Vec<PathBuf> {
     let entries =
         (depth > 0).then(|| fs::read_dir(path).ok()).flatten().into_iter().flatten().flatten();

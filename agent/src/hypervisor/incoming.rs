@@ -234,7 +234,7 @@ impl IncomingDomain {
 }
 
 impl XmlWriter {
-    /// Appends what `write` writes. An inactive definition does without a part that is refused.
+    /// Appends the output of `write`. If `write` fails, an inactive definition omits that part.
     fn part(
         &mut self,
         usage: DefinitionUse,

@@ -31,7 +31,7 @@ pub(crate) struct PlannedChange<'a> {
 /// What to count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Accounting {
-    /// Only what VMs use, which needs no scan of all hosts.
+    /// Only VMs. This avoids scanning all hosts for volumes.
     Vms,
     /// Only VMs and volumes, like release 0.2.0.
     VmsAndVolumes,

@@ -19,7 +19,7 @@ use crate::backups::support::back_up;
 
 const LIMIT: Duration = Duration::from_secs(120);
 const SECRET: &str = "confidential-7f3a9c";
-/// Written before there is a policy, to show that the search finds what is not encrypted.
+/// Written before there is a policy, to show that the search finds unencrypted data.
 const PUBLIC: &str = "public-51be02";
 
 fn with_hosts(name: &str, test: fn(&mut Lab) -> Result<()>) -> Result<()> {
@@ -244,7 +244,7 @@ fn host_unlocks_with_its_own_tpm_and_in_a_strict_site_with_a_peer() -> Result<()
         await_data(&lab.hosts[0], &db, SECRET)?;
         await_log(&lab.hosts[1], "agent starting", 2)?;
 
-        // A revoked host is unlocked by nobody, and a lone one by a member.
+        // The revoked host stays locked, and a member unlocks the other one.
         lab.members[0].daemon.start()?;
         let accepted = lab.hosts[1].agent.count_in_log("accepted VM assignments")?;
         wait::until("the member", LIMIT, || run(lab, "host revoke h1").map(Some))?;
