@@ -78,6 +78,36 @@ mod integrations {
         })
     }
 
+    #[test]
+    fn ca_key_under_vault_needs_vault_and_can_return_to_a_file() -> Result<()> {
+        let plan =
+            Plan { name: "vaultca".to_owned(), members: 1, hosts: 1, driver: Driver::Simulated };
+        testing::with_lab(plan, CpuLoad::Low, |lab| {
+            let vault = start_vault(lab)?;
+            lab.members[0].append_config("protect_ca = true\n")?;
+            restart(lab, 1)?;
+            lab.fleet().wait_complete(1, 1, LIMIT)?;
+            lab.cli().run_line("cluster rotate-ca")?;
+            let ca = lab.members[0].admin_context().with_file_name("authority.pem");
+            ensure!(!String::from_utf8_lossy(&fs::read(&ca)?).contains("PRIVATE KEY"));
+
+            vault.signal(Signal::STOP)?;
+            restart(lab, 1)?;
+            wait::for_true("the refusal", LIMIT, || Ok(!lab.members[0].daemon.is_running()))?;
+            vault.signal(Signal::CONT)?;
+
+            let config = lab.dir().join("m1/controlplane.toml");
+            let text = fs::read_to_string(&config)?;
+            fs::write(&config, text.replace("protect_ca = true", "protect_ca = false"))?;
+            restart(lab, 1)?;
+            lab.fleet().wait_complete(1, 1, LIMIT)?;
+            vault.signal(Signal::STOP)?;
+            restart(lab, 1)?;
+            lab.fleet().wait_complete(1, 1, LIMIT)?;
+            vault.signal(Signal::CONT)
+        })
+    }
+
     /// Starts Vault with a transit key, and adds it to the members' configuration files.
     fn start_vault(lab: &Lab) -> Result<Daemon> {
         let argv = |args: &str| {

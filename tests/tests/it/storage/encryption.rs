@@ -270,6 +270,67 @@ fn host_unlocks_with_its_own_tpm_and_in_a_strict_site_with_a_peer() -> Result<()
     })
 }
 
+#[test]
+fn restored_control_plane_recovers_a_key_that_is_newer_than_its_backup() -> Result<()> {
+    with_hosts("recrypt", |lab| {
+        run(lab, "site edit shop --encryption on")?;
+        wait::for_true("both hosts to have storage keys", LIMIT, || {
+            Ok(lab.hosts.iter().all(|it| it.data().join("storage.keys").exists()))
+        })?;
+        let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
+        fs::write(&key, "a key of at least thirty-two characters")?;
+        run(lab, &format!("cluster backup --key-file {} {}", key.display(), backup.display()))?;
+        let rejoin = |lab: &mut Lab| {
+            lab.hosts[0].agent.kill()?;
+            let token =
+                wait::until("the member", LIMIT, || rejoin_token(&lab.cli(), "h1").map(Some))?;
+            lab.hosts[0].join_again(&token)?;
+            lab.hosts[0].agent.start()
+        };
+
+        // A revocation starts a new generation of the host's key.
+        run(lab, "host revoke h1")?;
+        rejoin(lab)?;
+        lab.fleet().wait_complete(1, 2, LIMIT)?;
+        let db = create(lab, "db", SECRET, "host_labels.rack = 'r1'")?;
+        lab.members[0].daemon.kill()?;
+        lab.members[0].wipe()?;
+        lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
+        lab.members[0].daemon.start()?;
+        rejoin(lab)?;
+        lab.fleet().accept_restore(LIMIT)?;
+
+        // With a cleared TPM, only the restored member can supply that key.
+        lab.hosts[0].power_off()?;
+        fs::remove_dir_all(lab.hosts[0].space.dir().join("tpm"))?;
+        power_on(&mut lab.hosts[0])?;
+        await_log(&lab.hosts[0], "cannot unseal", 1)?;
+        rejoin(lab)?;
+        await_data(&lab.hosts[0], &db, SECRET)
+    })
+}
+
+#[test]
+fn encrypted_vm_fails_over_to_its_replica() -> Result<()> {
+    with_hosts("cryptha", |lab| {
+        run(lab, "site edit shop --encryption on")?;
+        let db = create(lab, "db", SECRET, "ha = 'restart'\nreplicate = '1m'")?;
+        let replicated_at =
+            || Ok::<_, anyhow::Error>(lab.fleet().vm("db")?.replica.and_then(|it| it.at));
+        let first = wait::until("the replica", LIMIT, replicated_at)?;
+        wait::for_true("a replica with the marker", LIMIT, || Ok(replicated_at()? > Some(first)))?;
+        lab.fleet().wait_protected("db", LIMIT)?;
+
+        let failed = usize::from(host_of(lab, "db")?.number != lab.hosts[0].number);
+        lab.hosts[failed].power_off()?;
+        let survivor = &lab.hosts[1 - failed];
+        await_data(survivor, &db, SECRET)?;
+        ensure!(is_encrypted(survivor, &survivor.boot_disk(&db))?);
+        ensure!(!is_on_disk(survivor, SECRET)?);
+        Ok(())
+    })
+}
+
 fn await_log(host: &Host, text: &str, count: usize) -> Result<()> {
     wait::for_true(text, LIMIT, || Ok(host.agent.count_in_log(text)? >= count))
 }
