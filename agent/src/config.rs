@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use novacron_daemon::config::ConfigError;
+use novacron_http::proxy::ProxySettings;
 use novacron_protocol::host::{HostCapacity, PoolCapacity};
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::wire::agent::HEARTBEAT_INTERVAL_MAX;
@@ -50,6 +51,11 @@ pub struct Config {
     /// Bandwidth caps of the site's link, shared by its hosts. Unlimited by default.
     #[serde(default, deserialize_with = "caps")]
     pub link_caps: Option<BandwidthCaps>,
+    /// URL of the HTTP proxy. Defaults to the variables `https_proxy` and `http_proxy`.
+    proxy: Option<String>,
+    /// Comma-separated domains, addresses and subnets that are reached without `proxy`.
+    #[serde(default)]
+    no_proxy: String,
     /// Resources reserved for the host OS.
     #[serde(default)]
     pub reserve: ReservedResources,
@@ -161,6 +167,15 @@ impl Config {
         Ok(config)
     }
 
+    /// Returns the configured proxy settings, which replace those of the environment.
+    ///
+    /// # Errors
+    /// If `proxy` is invalid.
+    pub fn proxy(&self) -> Result<Option<ProxySettings>, String> {
+        let settings = self.proxy.as_ref().map(|url| ProxySettings::new(url, &self.no_proxy));
+        settings.transpose().map_err(|error| format!("proxy {error}"))
+    }
+
     pub fn images_dir(&self) -> PathBuf {
         self.images_dir.clone().unwrap_or_else(|| self.data_dir.join("images"))
     }
@@ -257,6 +272,7 @@ impl Config {
         if let Some(path) = self.watchdog.as_deref().filter(|path| !is_watchdog(path)) {
             return Err(format!("watchdog must be a device such as /dev/watchdog0, not {path:?}"));
         }
+        self.proxy()?;
         self.host_name().map(drop)
     }
 }
@@ -359,6 +375,7 @@ mod tests {
             ("link_caps = 'as much as it takes'", "link_caps"),
             ("watchdog = '/dev/sda'", "watchdog"),
             ("dedicated = { cpus = '7-2' }", "cpus"),
+            ("proxy = 'socks5://proxy:1080'", "proxy"),
             ("multifd = 5", "multifd"),
             ("no_such_key = 1", "no_such_key"),
             ("bridge = 'a/b'", "bridge"),

@@ -84,11 +84,8 @@ impl HostKeys {
     /// Unseals the host key, or creates one if the host has a TPM. The identity can then be used.
     pub(crate) fn open(config: &Config) -> Result<Self, HostKeyError> {
         let path = config.data_dir.join(HOST_KEY);
-        let mut host_key = match (files::optional(fs::read(&path))?, tpm::device(&config.tpm)) {
-            (Some(sealed), _) => Some(
-                tpm::unseal(&config.tpm, &sealed)
-                    .map_err(|cause| HostKeyError::Unseal { path, cause })?,
-            ),
+        let mut host_key = match (Self::unseal(config)?, tpm::device(&config.tpm)) {
+            (Some(key), _) => Some(key),
             (None, Some(device)) => create_host_key(&path, device)?,
             (None, None) => None,
         };
@@ -110,6 +107,16 @@ impl HostKeys {
             keys.offer_unlock_key(&SymmetricKey(key));
         }
         Ok(keys)
+    }
+
+    /// Lets this process read the sealed files, and returns their key. Changes nothing on disk.
+    pub(crate) fn unseal(config: &Config) -> Result<Option<SymmetricKey>, HostKeyError> {
+        let path = config.data_dir.join(HOST_KEY);
+        let Some(sealed) = files::optional(fs::read(&path))? else { return Ok(None) };
+        let key = tpm::unseal(&config.tpm, &sealed)
+            .map_err(|cause| HostKeyError::Unseal { path, cause })?;
+        key_file::accept(&key);
+        Ok(Some(key))
     }
 
     /// Records which host the sealed files belong to.

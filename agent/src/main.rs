@@ -29,11 +29,14 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Test whether this machine can run VMs, by briefly starting small guests
+    /// Test whether this machine can run VMs, by briefly starting small guests, and reach its cluster
     Check {
         /// Also test the directory of a storage pool
         #[arg(long = "pool", value_name = "DIR")]
         pools: Vec<PathBuf>,
+        /// Test the way to the members in this join token, without using it up
+        #[arg(long)]
+        token: Option<String>,
         #[command(flatten)]
         config: ConfigFile,
     },
@@ -111,8 +114,10 @@ fn main() -> ExitCode {
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
     match arguments.command {
-        Command::Check { config, pools } => {
-            let findings = check::run(&config.load()?, &pools);
+        Command::Check { config, pools, token } => {
+            let (config, token) = (config.load()?, token.map(|it| it.parse()).transpose()?);
+            let mut findings = check::run(&config, &pools);
+            findings.extend(in_runtime(check::uplink(&config, token))?);
             for finding in &findings {
                 println!("{finding}");
             }
@@ -174,6 +179,9 @@ impl ConfigFile {
              directory and join again",
             config.data_dir.display()
         );
+        if let Some(proxy) = config.proxy().map_err(anyhow::Error::msg)? {
+            proxy.install();
+        }
         Ok(config)
     }
 }

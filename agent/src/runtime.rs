@@ -41,6 +41,7 @@ use input::LoopInput;
 use journal_writer::JournalWriter;
 use lease::LeaseHolder;
 use local_client::LocalClient;
+use novacron_agent_core::heartbeat::HeartbeatTimer;
 use novacron_agent_core::site::SiteOptions;
 use novacron_agent_core::{HostReconciler, TaskOutcome};
 use novacron_daemon::trace::SpanBatches;
@@ -259,8 +260,7 @@ pub async fn run_with(
     );
     let downloads = needs_images.then(|| (Arc::clone(&images), uplink.blobs()));
     let stock = StandbyStock::start(downloads, replica_store.watch());
-    let replicator =
-        Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx.clone());
+    let replicator = Replicator::new(copier.clone(), uplink.links(), wall, jobs_rx.clone());
     let shutdown = ShutdownDriver {
         inputs_tx: inputs_tx.clone(),
         links: uplink.links(),
@@ -286,7 +286,6 @@ pub async fn run_with(
         ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.statuses());
     let outbound = MigrationSource::new(
         workers.clone(),
-        uplink.endpoint().clone(),
         uplink.links(),
         files.clone(),
         images,
@@ -368,6 +367,8 @@ pub async fn run_with(
         files,
         usage: collector.usage(),
         reporter: Reporter::default(),
+        heartbeat_timer: HeartbeatTimer::default(),
+        samples: samples.clone(),
         link: None,
         throttle,
         site_peers,
@@ -439,6 +440,8 @@ struct Agent {
     gauge: DiskGauge,
     usage: SharedUsage,
     reporter: Reporter,
+    heartbeat_timer: HeartbeatTimer,
+    samples: SampleSender,
     site_peers: SitePeers,
     site_rx: mpsc::Receiver<(HostId, SiteMessage)>,
     /// The credentials that the site page accepts.

@@ -27,6 +27,7 @@ pub(crate) mod site;
 pub(crate) mod start;
 mod switch;
 pub(crate) mod trash;
+pub(crate) mod uplink;
 
 /// One part of the `fleet` benchmark. The user can select the parts to run on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -20,6 +20,7 @@ mod middleware;
 mod openapi;
 mod request;
 mod routes;
+mod tunnel;
 mod v1;
 
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use axum::Router;
 pub use auth::bearer::BearerToken;
 pub use context::ApiContext;
 pub use http::server::serve;
+pub(crate) use tunnel::tunnel_router;
 
 /// Builds the API router. Pass it to [`serve`].
 pub fn router(context: ApiContext) -> Router {

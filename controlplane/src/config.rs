@@ -32,6 +32,8 @@ pub struct Config {
     /// HTTPS listen address of the API.
     #[serde(default = "default_api_listen")]
     pub api_listen: SocketAddr,
+    /// HTTPS listen address for hosts that may only connect to port 443. The API's serves them too.
+    pub tunnel_listen: Option<SocketAddr>,
     /// Address that members and agents dial. Required if `listen` is a wildcard address.
     pub advertise: Option<DialAddress>,
     /// Address that API clients dial. Required if `api_listen` is a wildcard address.

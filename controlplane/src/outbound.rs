@@ -1,7 +1,7 @@
 //! HTTP client for external services: OIDC providers, Vault, ACME servers and telemetry receivers.
 //!
-//! Requests carry credentials, so the client follows no redirects, ignores proxy variables, and
-//! by default uses plain HTTP only on the loopback interface.
+//! Requests carry credentials, so the client follows no redirects, and by default uses
+//! plain HTTP only on the loopback interface.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

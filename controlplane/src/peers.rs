@@ -1,17 +1,23 @@
 //! Registry of this member's live sessions with hosts and other members.
+//!
+//! A call to a host without such a session goes through the leader, which is the only member that a
+//! metered host stays connected to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use novacron_controlplane_core::resources::host::Host;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::power::POWER_CALL_TIMEOUT;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Bitrate, HostId};
+use novacron_protocol::{Bitrate, HostId, MemberId};
 use novacron_transport::pba::PredictionBasis;
-use novacron_transport::{Body, Session, SessionError};
+use novacron_transport::session::CALL_TIMEOUT;
+use novacron_transport::{Body, Channel, Session, SessionError};
 use parking_lot::{Mutex, RwLock};
 
 /// Longer than the agent waits for libvirt, which compiles the guest's AppArmor profile twice for this.
@@ -26,6 +32,7 @@ const WRONG_CLOCKS_MAX: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub struct PeerSessions {
     sessions: Arc<RwLock<BTreeMap<Peer, Session>>>,
+    leader: Arc<Mutex<Option<MemberId>>>,
     arrivals: Arc<Mutex<BTreeSet<HostId>>>,
     wrong_clocks: Arc<Mutex<BTreeMap<IpAddr, Instant>>>,
 }
@@ -117,15 +124,76 @@ impl PeerSessions {
         class: TrafficClass,
         request: &CallRequest,
     ) -> Result<(CallResponse, Body), PeerError> {
-        let session = self.session(peer).ok_or(PeerError::NotConnected(peer))?;
-        Ok(match request {
-            CallRequest::Screenshot { .. } => {
-                session.call_within(class, request, SCREENSHOT_TIMEOUT).await?
+        let deadline = match request {
+            CallRequest::Screenshot { .. } => SCREENSHOT_TIMEOUT,
+            CallRequest::Power { .. } => POWER_CALL_TIMEOUT,
+            _ => CALL_TIMEOUT,
+        };
+        self.call_within(peer, class, request, deadline).await
+    }
+
+    /// Like [`Self::call`], with a custom timeout.
+    pub(crate) async fn call_within(
+        &self,
+        peer: Peer,
+        class: TrafficClass,
+        request: &CallRequest,
+        deadline: Duration,
+    ) -> Result<(CallResponse, Body), PeerError> {
+        let (session, forward) = self.route(peer, request)?;
+        let request = forward.as_deref().unwrap_or(request);
+        reached(peer, session.call_within(class, request, deadline).await?)
+    }
+
+    /// Like [`Self::call`], for a request that opens a channel.
+    pub(crate) async fn open_channel(
+        &self,
+        peer: Peer,
+        class: TrafficClass,
+        request: &CallRequest,
+    ) -> Result<(CallResponse, Channel), PeerError> {
+        let (session, forward) = self.route(peer, request)?;
+        reached(peer, session.open_channel(class, forward.as_deref().unwrap_or(request)).await?)
+    }
+
+    /// Whether a call to `host` is likely to arrive.
+    pub(crate) fn reaches(&self, host: &Host) -> bool {
+        self.session(Peer::Host(host.meta.id)).is_some()
+            || host.is_connected() && self.leader_session().is_some()
+    }
+
+    pub(crate) fn set_leader(&self, leader: Option<MemberId>) {
+        *self.leader.lock() = leader;
+    }
+
+    /// `None` on the leader itself.
+    fn leader_session(&self) -> Option<Session> {
+        let leader = *self.leader.lock();
+        self.session(Peer::Member(leader?))
+    }
+
+    /// Returns the session for `request`, and the request that replaces it if that leads to the leader.
+    fn route(
+        &self,
+        peer: Peer,
+        request: &CallRequest,
+    ) -> Result<(Session, Option<Box<CallRequest>>), PeerError> {
+        match (self.session(peer), peer) {
+            (Some(session), _) => Ok((session, None)),
+            (None, Peer::Host(host)) => {
+                let leader = self.leader_session().ok_or(PeerError::NotConnected(peer))?;
+                let request = codec::encode(request)
+                    .map_err(|error| SessionError::TooLong(error.to_string()))?;
+                Ok((leader, Some(Box::new(CallRequest::Forward { host, request }))))
             }
-            CallRequest::Power { .. } => {
-                session.call_within(class, request, POWER_CALL_TIMEOUT).await?
-            }
-            _ => session.call(class, request).await?,
-        })
+            (None, _) => Err(PeerError::NotConnected(peer)),
+        }
+    }
+}
+
+fn reached<T>(peer: Peer, result: (CallResponse, T)) -> Result<(CallResponse, T), PeerError> {
+    match result.0 {
+        CallResponse::NotConnected => Err(PeerError::NotConnected(peer)),
+        _ => Ok(result),
     }
 }

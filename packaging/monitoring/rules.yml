@@ -51,6 +51,11 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations: { summary: "The storage pool is almost full" }
+      - alert: NovaCronLinkQuota
+        expr: |
+          max by (site) (novacron_link_quota_used_ratio) > 0.8
+        labels: { severity: warning }
+        annotations: { summary: "The site's monthly data quota is running out" }
       - alert: NovaCronLinkLoss
         expr: |
           max by (host, site) (avg_over_time(novacron_link_loss_ratio[5m])) > 0.05

@@ -32,6 +32,10 @@ pub struct SiteSpec {
     /// Bandwidth caps of the uplink, such as `mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s`. They
     /// replace `link_caps` in the configuration of the site's agents.
     pub link_caps: Option<String>,
+    /// Whether the uplink is paid by volume. Its hosts then send as little as possible while idle, and
+    /// take longer to notice an outage.
+    #[serde(skip_serializing_if = "is_default")]
+    pub metered: bool,
     pub failover: FailoverTimers,
     /// The UPS that powers the site's hosts. They shut down before its battery is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,6 +63,7 @@ impl Default for SiteSpec {
             time_zone: "UTC".to_owned(),
             maintenance_windows: Vec::new(),
             link_caps: None,
+            metered: false,
             failover: FailoverTimers::default(),
             ups: None,
             encryption: SiteEncryption::Off,

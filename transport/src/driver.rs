@@ -29,4 +29,6 @@ mod tunnel_connector;
 
 pub(crate) use connection::{QuicConnection, ReadError, RecvStream, SendStream, WriteError};
 pub(crate) use endpoint::{Incoming, QuicEndpoint};
-pub(crate) use tunnel_connector::DialPurpose;
+pub use tunnel::TunnelPipe;
+pub(crate) use tunnel::{TunnelMode, configure_socket};
+pub(crate) use tunnel_connector::{DialPurpose, IndirectRoute, SEGMENT_BYTES, connect_tcp};

@@ -9,29 +9,32 @@ use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::version::{SUPPORTED, VersionRange};
 use novacron_protocol::wire::fault::PacketFault;
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
-use novacron_protocol::{ClusterId, DialAddress, MemberId, ObjectId};
+use novacron_protocol::{ClusterId, DialAddress, HostId, MemberId, ObjectId};
 use quinn::VarInt;
 use tokio::runtime;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::close::CloseReason;
-use crate::dns::{self, ResolveError};
+use crate::dns::ResolveError;
 use crate::driver::fault::FAULT_START_DELAY;
-use crate::driver::{self, DialPurpose, config};
+use crate::driver::{self, DialPurpose, IndirectRoute, TunnelPipe, config};
 use crate::pki::certificate::PeerCertificate;
 use crate::pki::identity::IdentityStore;
 use crate::pki::revocation::RevokedSet;
 use crate::pki::tls::{self, ExpectedServer};
 use crate::session::connection::EndpointClosing;
 use crate::session::{Session, SessionParams};
+use crate::web::WebError;
 
 mod accept;
 pub(crate) mod dial;
 mod hello;
 mod join_exchange;
+pub(crate) mod reach;
 mod session_limit;
 
 use accept::Acceptor;
+use dial::{DialTarget, QUIET_IDLE_TIMEOUT, SessionTimers};
 pub use join_exchange::{JoinError, JoinExchange};
 
 /// Configuration of an [`Endpoint`].
@@ -81,6 +84,9 @@ pub enum ConnectError {
     /// The peer did not respond, or the connection broke. Retry later.
     #[error("cannot reach {addr}: {detail}")]
     Unreachable { addr: SocketAddr, detail: String },
+    /// The member does not answer directly, and a proxy or a captive portal is in the way.
+    #[error(transparent)]
+    Blocked(WebError),
     /// The peer's certificate is invalid or belongs to an unexpected identity.
     #[error("cannot authenticate {addr}: {detail}")]
     Untrusted { addr: SocketAddr, detail: String },
@@ -96,6 +102,13 @@ pub enum ConnectError {
     Rejected { addr: SocketAddr, rejection: HelloRejection },
     #[error("protocol violation by {addr}: {detail}")]
     Violation { addr: SocketAddr, detail: String },
+}
+
+impl ConnectError {
+    /// Whether the peer has not been reached, so that another route may work.
+    pub(crate) fn may_be_blocked(&self) -> bool {
+        matches!(self, Self::Unresolved(_) | Self::Unreachable { .. })
+    }
 }
 
 /// Result of an inbound handshake: a session, a request to join the cluster, or a rejection.
@@ -149,10 +162,8 @@ const INCOMING_WAITING_MAX: usize = 64;
 /// Idle timeout of a session for large transfers to a peer outside the LAN. It lets the session
 /// survive a 30 s network outage, with time left to recover.
 const FAR_BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-/// Idle timeout of a low-priority session. Keep-alives are sent four times as often.
-const LOW_PRIORITY_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Delay before each attempt to dial a member's last IP address while a DNS lookup is pending.
-const SLOW_LOOKUP: Duration = Duration::from_millis(500);
+/// Time for which the peer of a low-priority session may leave a packet unanswered.
+const LOW_PRIORITY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a closing endpoint waits for its connections to drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the request to end a fault is sent, and the pause after each copy.
@@ -174,7 +185,7 @@ impl Endpoint {
             config::endpoint_config(&identity.current()),
             // Let each client choose the idle timeout. QUIC uses the lower of both sides' values,
             // so the server advertises the longest timeout that a client may need.
-            Some(config::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
+            Some(config::server_config(&identity, options.idle_timeout.max(QUIET_IDLE_TIMEOUT))),
             config::socket(listen)?,
         )?;
         drop(entered);
@@ -213,13 +224,15 @@ impl Endpoint {
     ) -> Result<Session, ConnectError> {
         let core = &self.shared.core;
         let expected = core.expect(expected);
-        dial::session(core, addr, expected, DialPurpose::General, core.options.idle_timeout).await
+        let timers = SessionTimers::fixed(core.options.idle_timeout);
+        dial::session(core, DialTarget::direct(addr), expected, DialPurpose::General, timers).await
     }
 
     /// Opens a session with `member`, trying each IP address of `address` in turn.
     ///
     /// `last` is where the member was reached before. It is dialled if the DNS lookup fails or is
-    /// slow, so that a DNS outage does not prevent reconnecting.
+    /// slow, so that a DNS outage does not prevent reconnecting. A host also tries the member's
+    /// [web port](crate::web).
     ///
     /// # Errors
     /// As for [`Self::connect`]. A peer's refusal takes precedence over an unreachable address.
@@ -240,35 +253,44 @@ impl Endpoint {
         last: Option<SocketAddr>,
     ) -> Result<Session, ConnectError> {
         let (core, expected) = (&self.shared.core, Some(Peer::Member(member)));
-        let idle_timeout = match purpose {
-            DialPurpose::LowPriority => LOW_PRIORITY_IDLE_TIMEOUT,
+        let timeout = match purpose {
+            DialPurpose::LowPriority => LOW_PRIORITY_RESPONSE_TIMEOUT,
             DialPurpose::General | DialPurpose::Bulk => core.options.idle_timeout,
         };
-        let connect =
-            |addr| dial::session(core, addr, core.expect(expected), purpose, idle_timeout);
-        let redial = async {
-            let addr = last?;
-            loop {
-                tokio::time::sleep(SLOW_LOOKUP).await;
-                if let Ok(session) = Box::pin(connect(addr)).await {
-                    break Some(session);
-                }
-            }
-        };
-        let found = tokio::select! {
-            found = dns::resolve(address) => found,
-            Some(session) = redial => return Ok(session),
-        };
-        let addrs = found.or_else(|error| last.map(|addr| vec![addr]).ok_or(error))?;
-        let mut failure = None;
-        for addr in addrs {
-            match connect(addr).await {
-                Ok(session) => return Ok(session),
-                Err(ConnectError::Unreachable { .. }) if failure.is_some() => {}
-                Err(error) => failure = Some(error),
-            }
+        let is_host = self.is_host();
+        let timers =
+            if is_host { SessionTimers::quiet(timeout) } else { SessionTimers::fixed(timeout) };
+        let connect = |target| dial::session(core, target, core.expect(expected), purpose, timers);
+        match is_host {
+            true => Box::pin(reach::by_any_route(address, last, connect)).await,
+            false => Box::pin(reach::directly(address, last, &Default::default(), connect)).await,
         }
-        Err(failure.expect("a resolved name has at least one address"))
+    }
+
+    pub(crate) fn is_host(&self) -> bool {
+        matches!(self.identity().current().peer(), Peer::Host(_))
+    }
+
+    pub(crate) fn response_timeout(&self) -> Duration {
+        self.shared.core.options.idle_timeout
+    }
+
+    /// Opens a session with `host` on `route`. It never tries UDP, because the host's address may
+    /// belong to another machine in this network.
+    pub(crate) async fn connect_relayed(
+        &self,
+        host: HostId,
+        route: IndirectRoute,
+    ) -> Result<Session, ConnectError> {
+        let (core, timers) = (&self.shared.core, SessionTimers::fixed(FAR_BULK_IDLE_TIMEOUT));
+        let (target, expected) =
+            (DialTarget::indirect(route, None), core.expect(Some(Peer::Host(host))));
+        dial::session(core, target, expected, DialPurpose::General, timers).await
+    }
+
+    /// Accepts sessions through `pipe` until it ends. They are authenticated like any other.
+    pub fn serve_pipe(&self, pipe: TunnelPipe) {
+        self.shared.core.quic.serve_pipe(pipe);
     }
 
     /// Opens a dedicated session for a large transfer, such as a migration.
@@ -286,7 +308,8 @@ impl Endpoint {
     ) -> Result<Session, ConnectError> {
         let core = &self.shared.core;
         let (purpose, idle_timeout) = core.bulk_settings(addr).await;
-        dial::session(core, addr, core.expect(expected), purpose, idle_timeout).await
+        let (target, timers) = (DialTarget::direct(addr), SessionTimers::fixed(idle_timeout));
+        dial::session(core, target, core.expect(expected), purpose, timers).await
     }
 
     /// Opens a session with the node `expected` of another trusted cluster. `None` accepts any of
@@ -308,7 +331,8 @@ impl Endpoint {
         };
         let store = Arc::clone(&core.identity);
         let expected = ExpectedServer::Foreign { store, cluster, peer: expected };
-        dial::session(core, addr, expected, purpose, idle_timeout).await
+        let (target, timers) = (DialTarget::direct(addr), SessionTimers::fixed(idle_timeout));
+        dial::session(core, target, expected, purpose, timers).await
     }
 
     /// Replaces the CAs of the other clusters with which sessions are allowed, as in SPIFFE

@@ -15,12 +15,13 @@ use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::wire::join::{AdmissionRequest, JoinRejection, JoinRequest, JoinResponse};
 use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::{ClusterId, DialAddress};
+use tokio::time::timeout;
 
 use crate::close::CloseReason;
-use crate::dns;
 use crate::driver::config::{self, DialConfig};
 use crate::driver::{self, DialPurpose};
-use crate::endpoint::{ConnectError, JoinError, dial};
+use crate::endpoint::dial::{self, DialTarget};
+use crate::endpoint::{ConnectError, JoinError, reach};
 use crate::pki::authority::fingerprint;
 use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
 use crate::session::connection::PeerConnection;
@@ -62,7 +63,7 @@ pub async fn request_peering(
         .expect("a token names at least one member")
 }
 
-/// Sends `request` to each IP address of each member until one gives a response other than
+/// Sends `request` to each member until one gives a response other than
 /// `Unavailable`. Returns `None` if `members` is empty.
 pub(crate) async fn request_admission(
     members: &[DialAddress],
@@ -70,26 +71,15 @@ pub(crate) async fn request_admission(
     request: &AdmissionRequest,
 ) -> Option<Result<JoinResponse, JoinError>> {
     let (mut busy, mut failure) = (None, None);
-    let mut fail = |error: JoinError| {
-        tracing::info!("cannot request a certificate: {error}");
-        failure = Some(error);
-    };
     for member in members {
-        let addrs = dns::resolve(member).await.unwrap_or_else(|error| {
-            fail(error.into());
-            Vec::new()
-        });
-        for addr in addrs {
-            match tokio::time::timeout(JOIN_TIMEOUT, send_request(addr, pinned, request)).await {
-                Ok(Ok(response @ JoinResponse::Rejected(JoinRejection::Unavailable(_)))) => {
-                    busy = Some(response);
-                }
-                Ok(Ok(response)) => return Some(Ok(response)),
-                Ok(Err(error)) => fail(error),
-                Err(_) => {
-                    let detail = format!("no response within {JOIN_TIMEOUT:?}");
-                    fail(JoinError::Unreachable { addr, detail });
-                }
+        match Box::pin(send_request(member, pinned, request)).await {
+            Ok(response @ JoinResponse::Rejected(JoinRejection::Unavailable(_))) => {
+                busy = Some(response);
+            }
+            Ok(response) => return Some(Ok(response)),
+            Err(error) => {
+                tracing::info!("cannot request a certificate: {error}");
+                failure = Some(error);
             }
         }
     }
@@ -97,23 +87,26 @@ pub(crate) async fn request_admission(
 }
 
 async fn send_request(
-    addr: SocketAddr,
+    member: &DialAddress,
     pinned: &ExpectedServer,
     request: &AdmissionRequest,
 ) -> Result<JoinResponse, JoinError> {
+    let connection = connect(member, pinned).await.map_err(join_error)?;
+    let addr = connection.quic.remote_address();
     let violation =
         |detail: &dyn std::fmt::Display| JoinError::Violation { addr, detail: detail.to_string() };
-    let connection = connect(addr, pinned).await?;
     let lost = |error: quinn::ConnectionError| JoinError::Unreachable {
         addr,
         detail: connection.session_error(error).to_string(),
     };
     let frame = framed(None, request).map_err(|error| violation(&error))?;
-    let response =
-        dial::first_request(&connection.quic, frame).await.map_err(|failure| match failure {
-            ReadFailure::Lost(error) => lost(error),
-            failure => violation(&failure),
-        })?;
+    let late =
+        |_| JoinError::Unreachable { addr, detail: format!("no response within {JOIN_TIMEOUT:?}") };
+    let response = timeout(JOIN_TIMEOUT, dial::first_request(&connection.quic, frame)).await;
+    let response = response.map_err(late)?.map_err(|failure| match failure {
+        ReadFailure::Lost(error) => lost(error),
+        failure => violation(&failure),
+    })?;
     let response = codec::decode(&response, HELLO_BYTES_MAX).map_err(|error| violation(&error))?;
     connection.close(CloseReason::Finished);
     match named_cluster(&response).zip(pinned.pin()) {
@@ -127,12 +120,20 @@ async fn send_request(
     }
 }
 
-/// Connects from a temporary socket, because a joining node has no endpoint yet.
-async fn connect(
-    addr: SocketAddr,
+/// Connects to `member` without a client certificate.
+pub(crate) async fn connect(
+    member: &DialAddress,
     pinned: &ExpectedServer,
-) -> Result<Arc<PeerConnection>, JoinError> {
-    let unreachable = |detail: String| JoinError::Unreachable { addr, detail };
+) -> Result<Arc<PeerConnection>, ConnectError> {
+    reach::by_any_route(member, None, |target| connect_to(target, pinned)).await
+}
+
+/// Connects from a temporary socket, because a joining node has no endpoint yet.
+async fn connect_to(
+    target: DialTarget,
+    pinned: &ExpectedServer,
+) -> Result<Arc<PeerConnection>, ConnectError> {
+    let addr = target.shown;
     let local: SocketAddr = match addr {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -141,17 +142,26 @@ async fn connect(
         .and_then(|socket| {
             driver::QuicEndpoint::new(quinn::EndpointConfig::default(), None, socket)
         })
-        .map_err(|error| unreachable(error.to_string()))?;
+        .map_err(|error| ConnectError::Unreachable { addr, detail: error.to_string() })?;
     let check = ServerVerifier::new(pinned.clone());
     let tls = tls::join_client(Arc::clone(&check));
     let dial = DialConfig { tls, idle_timeout: IDLE_TIMEOUT, purpose: DialPurpose::General };
-    match dial::connect(&endpoint, dial, addr, &check).await {
-        Ok(quic) => Ok(PeerConnection::new(quic, Arc::new(OnceLock::new()))),
-        Err(ConnectError::Untrusted { detail, .. }) => {
-            Err(JoinError::WrongCluster { addr, detail })
+    let quic = dial::connect(&endpoint, dial, target, &check).await?;
+    Ok(PeerConnection::new(quic, Arc::new(OnceLock::new())))
+}
+
+fn join_error(error: ConnectError) -> JoinError {
+    match error {
+        ConnectError::Unresolved(error) => error.into(),
+        ConnectError::Blocked(error) => JoinError::Blocked(error),
+        ConnectError::Untrusted { addr, detail } => JoinError::WrongCluster { addr, detail },
+        ConnectError::Unreachable { addr, detail } => JoinError::Unreachable { addr, detail },
+        ConnectError::WrongMember { addr, .. }
+        | ConnectError::NotAccepted { addr, .. }
+        | ConnectError::Rejected { addr, .. }
+        | ConnectError::Violation { addr, .. } => {
+            JoinError::Unreachable { addr, detail: error.to_string() }
         }
-        Err(ConnectError::Unreachable { detail, .. }) => Err(unreachable(detail)),
-        Err(other) => Err(unreachable(other.to_string())),
     }
 }
 

@@ -18,12 +18,15 @@ pub mod join;
 pub mod links;
 mod notify;
 pub mod pki;
+pub mod probe;
 pub mod renew;
 pub mod session;
 pub mod stats;
 pub mod telemetry;
+pub mod web;
 
 pub use close::CloseReason;
+pub use driver::TunnelPipe;
 pub use driver::fault::FAULT_START_DELAY;
 pub use endpoint::{
     ConnectError, Endpoint, EndpointOptions, IncomingPeer, JoinError, JoinExchange, RejectedPeer,

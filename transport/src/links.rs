@@ -1,9 +1,11 @@
 //! Keeps a session open to each member of a changing set, so that a leader change needs no new
-//! handshake.
+//! handshake. A host on a metered uplink keeps only that to the leader, while it works.
 //!
 //! One task per member runs the reconnect state machine from `novacron-transport-core`.
 
-use std::collections::BTreeMap;
+mod relay;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,17 +13,17 @@ use std::time::Duration;
 
 use novacron_protocol::types::backoff::Backoff;
 use novacron_protocol::wire::agent::{
-    HEARTBEAT_INTERVAL_MAX, IDLE_HEARTBEAT_INTERVALS, ReconnectWindow,
+    HEARTBEAT_INTERVAL_MAX, METERED_HEARTBEAT_INTERVAL, ReconnectWindow,
 };
 use novacron_protocol::{DialAddress, MemberId};
-use novacron_transport_core::link::{LinkAction, LinkPriority, ReconnectingLink};
+use novacron_transport_core::link::{LinkAction, LinkPriority, OutageBackoff, ReconnectingLink};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::close::CloseReason;
 use crate::driver::DialPurpose;
-use crate::driver::config::KEEP_ALIVE_MAX;
+use crate::endpoint::dial::KEEP_ALIVE;
 use crate::endpoint::{ConnectError, Endpoint};
 use crate::session::{Session, SessionError};
 
@@ -45,15 +47,32 @@ pub struct ReconnectPacing {
     pub holds_lease: bool,
     /// The leader, if the host knows one. Otherwise every member is dialled as if it led.
     pub leader: Option<MemberId>,
+    /// Whether the host's uplink is paid by volume.
+    pub is_metered: bool,
 }
 
 impl ReconnectPacing {
     /// Returns the number of heartbeat `interval`s from one heartbeat of this host to the next.
     /// The leader waits for at least the reconnection window before it declares a host disconnected.
     pub fn intervals_per_heartbeat(self, interval: Duration) -> u32 {
-        let usual = (interval * IDLE_HEARTBEAT_INTERVALS).min(HEARTBEAT_INTERVAL_MAX);
-        let longest = usual.max(self.window.duration() / 4);
-        if self.holds_lease { 1 } else { (longest.div_duration_f64(interval) as u32).max(1) }
+        let longest = match self.holds_lease {
+            _ if self.is_metered => METERED_HEARTBEAT_INTERVAL,
+            true => (interval * 3).min(HEARTBEAT_INTERVAL_MAX),
+            false => (interval * 3).min(HEARTBEAT_INTERVAL_MAX).max(self.window.duration() / 4),
+        };
+        (longest.div_duration_f64(interval) as u32).max(1)
+    }
+
+    /// Returns the keep-alive interval of a host's session with `member`. On that with the leader,
+    /// it is longer than the interval of the heartbeats, which make pings unnecessary.
+    fn keep_alive(self, member: MemberId) -> Duration {
+        let heartbeats = match self.leader {
+            _ if self.is_metered => METERED_HEARTBEAT_INTERVAL,
+            None if self.purpose() == DialPurpose::General => return KEEP_ALIVE,
+            Some(leader) if leader != member => METERED_HEARTBEAT_INTERVAL,
+            _ => HEARTBEAT_INTERVAL_MAX.max(self.window.duration() / 2),
+        };
+        heartbeats + KEEP_ALIVE_MARGIN
     }
 
     fn priority(self, member: MemberId) -> LinkPriority {
@@ -83,7 +102,34 @@ pub struct Links {
     /// Signalled whenever a session is established. The network may have just recovered, so the
     /// tasks for disconnected members then retry immediately.
     came_up_tx: watch::Sender<()>,
-    pacing_tx: watch::Sender<ReconnectPacing>,
+    facts_tx: watch::Sender<LinkFacts>,
+}
+
+/// What the task of each member needs to know of the others.
+#[derive(Debug, Clone, Default)]
+struct LinkFacts {
+    pacing: ReconnectPacing,
+    /// The members with a session.
+    up: BTreeSet<MemberId>,
+    /// Number of [`AllMembersGuard`]s.
+    holders: usize,
+}
+
+impl LinkFacts {
+    /// Whether the host reaches the leader, and that is not `member`.
+    fn is_spare(&self, member: MemberId) -> bool {
+        self.pacing.leader.is_some_and(|leader| leader != member && self.up.contains(&leader))
+    }
+}
+
+/// Makes a metered host connect to all members until it is dropped.
+#[derive(Debug)]
+pub struct AllMembersGuard(watch::Sender<LinkFacts>);
+
+impl Drop for AllMembersGuard {
+    fn drop(&mut self) {
+        self.0.send_modify(|facts| facts.holders -= 1);
+    }
 }
 
 #[derive(Debug)]
@@ -101,8 +147,8 @@ type SessionSlot = Arc<Mutex<Option<Session>>>;
 /// A successful connection to any other control-plane member counts as recovery. Without a restart,
 /// exponential backoff could delay the attempt's next packet by seconds.
 const STALE_DIAL_AGE: Duration = Duration::from_secs(1);
-/// Unanswered pings after which a lease holder replaces a low-priority session.
-const UNANSWERED_PINGS_MAX: u32 = 3;
+/// Time by which a heartbeat may be late without causing a ping.
+const KEEP_ALIVE_MARGIN: Duration = Duration::from_millis(1_500);
 /// Capacity of the [`LinkEvent`] queue. The per-member connection tasks wait while it is full.
 const EVENTS_MAX: usize = 64;
 
@@ -112,13 +158,28 @@ impl Links {
     pub fn new(endpoint: Endpoint) -> (Self, mpsc::Receiver<LinkEvent>) {
         let (events_tx, events_rx) = mpsc::channel(EVENTS_MAX);
         let (came_up_tx, _) = watch::channel(());
-        let (links, pacing_tx) = Default::default();
-        (Self { endpoint, events_tx, links, came_up_tx, pacing_tx }, events_rx)
+        let (links, facts_tx) = Default::default();
+        (Self { endpoint, events_tx, links, came_up_tx, facts_tx }, events_rx)
     }
 
     /// Updates the facts that pace reconnection. Cheap if they have not changed.
     pub fn set_pacing(&self, pacing: ReconnectPacing) {
-        self.pacing_tx.send_if_modified(|current| std::mem::replace(current, pacing) != pacing);
+        self.facts_tx
+            .send_if_modified(|facts| std::mem::replace(&mut facts.pacing, pacing) != pacing);
+    }
+
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    pub fn is_metered(&self) -> bool {
+        self.facts_tx.borrow().pacing.is_metered
+    }
+
+    /// Connects to the followers too, if the uplink is metered.
+    pub fn connect_all(&self) -> AllMembersGuard {
+        self.facts_tx.send_modify(|facts| facts.holders += 1);
+        AllMembersGuard(self.facts_tx.clone())
     }
 
     /// Replaces the member set: connects to new members, disconnects from removed ones and
@@ -180,9 +241,9 @@ impl Links {
             dial_started: Instant::now(),
             came_up_tx: self.came_up_tx.clone(),
             came_up_rx: self.came_up_tx.subscribe(),
-            pacing_rx: self.pacing_tx.subscribe(),
-            purpose: DialPurpose::General,
-            unanswered: (0, 0),
+            facts_tx: self.facts_tx.clone(),
+            facts_rx: self.facts_tx.subscribe(),
+            is_spare: false,
         };
         tokio::spawn(driver.run());
         LinkHandle { wanted_tx, session }
@@ -212,17 +273,16 @@ struct LinkTask {
     dial_started: Instant,
     came_up_tx: watch::Sender<()>,
     came_up_rx: watch::Receiver<()>,
-    pacing_rx: watch::Receiver<ReconnectPacing>,
-    /// The purpose of the current connection attempt or session.
-    purpose: DialPurpose,
-    /// The bytes that the session had received at the last ping, and the pings since that changed.
-    unanswered: (u64, u32),
+    facts_tx: watch::Sender<LinkFacts>,
+    facts_rx: watch::Receiver<LinkFacts>,
+    /// See [`LinkFacts::is_spare`].
+    is_spare: bool,
 }
 
 impl LinkTask {
     /// Keeps a session open to the member, reconnecting as needed, until [`Links`] is dropped.
     async fn run(mut self) {
-        self.follow_pacing();
+        self.follow_facts();
         self.follow_wanted();
         loop {
             while let Some(action) = self.link.poll_action() {
@@ -231,13 +291,8 @@ impl LinkTask {
             let session = self.peek();
             let closed = session.as_ref().map(Session::closed);
             let timeout = self.link.poll_timeout().map(|at| sleep_until(self.started + at));
-            // A host that has become a lease holder must notice a member's restart sooner than the
-            // rare keep-alives of a low-priority session allow.
-            let must_ping =
-                self.purpose == DialPurpose::LowPriority && self.pacing_rx.borrow().holds_lease;
             tokio::select! {
-                () = sleep(KEEP_ALIVE_MAX), if must_ping => self.ping(),
-                Ok(()) = self.pacing_rx.changed() => self.follow_pacing(),
+                Ok(()) = self.facts_rx.changed() => self.follow_facts(),
                 changed = self.wanted_rx.changed() => match changed {
                     Ok(()) => self.handle_address_change().await,
                     Err(_) => return self.disconnect().await,
@@ -254,28 +309,43 @@ impl LinkTask {
         self.slot.lock().clone()
     }
 
-    /// Pings the member, or closes the session if a normal idle timeout would have expired.
-    fn ping(&mut self) {
-        let Some(session) = self.peek() else { return };
-        let ((before, pings), received) = (self.unanswered, session.stats().received_bytes);
-        self.unanswered = (received, if received == before { pings + 1 } else { 0 });
-        if self.unanswered.1 < UNANSWERED_PINGS_MAX {
-            session.ping_urgently();
-        } else {
-            session.close(CloseReason::Finished);
-        }
-    }
-
-    fn follow_pacing(&mut self) {
-        let pacing = *self.pacing_rx.borrow_and_update();
+    fn follow_facts(&mut self) {
+        let facts = self.facts_rx.borrow_and_update().clone();
+        let (pacing, is_spare) = (facts.pacing, facts.is_spare(self.member));
         self.link.set_pacing(pacing.window.duration(), pacing.priority(self.member));
+        if !self.endpoint.is_host() {
+            return;
+        }
+        self.link.set_outage_backoff(match pacing.is_metered {
+            _ if is_spare => OutageBackoff::Spare,
+            true => OutageBackoff::Metered,
+            false => OutageBackoff::Mild,
+        });
+        let was_spare = std::mem::replace(&mut self.is_spare, is_spare);
+        if let Some(session) = self.peek() {
+            session.set_keep_alive(pacing.keep_alive(self.member));
+            if pacing.holds_lease {
+                session.raise_priority(self.endpoint.response_timeout());
+            }
+            // The member may have restarted since the last, rare keep-alive.
+            if was_spare && !is_spare {
+                session.ping();
+            }
+        }
+        self.update_wanted();
     }
 
     fn follow_wanted(&mut self) {
         self.addr.clone_from(&self.wanted_rx.borrow_and_update());
-        match self.addr {
-            Some(_) => self.link.handle_wanted(),
-            None => self.link.handle_unwanted(),
+        self.update_wanted();
+    }
+
+    fn update_wanted(&mut self) {
+        let facts = self.facts_rx.borrow();
+        let is_saved = self.is_spare && facts.pacing.is_metered && facts.holders == 0;
+        match self.addr.is_some() && !is_saved {
+            true => self.link.handle_wanted(),
+            false => self.link.handle_unwanted(),
         }
     }
 
@@ -295,7 +365,7 @@ impl LinkTask {
     async fn handle_other_link_up(&mut self) {
         self.link.handle_other_link_up();
         // In a large fleet, a slow attempt suggests a busy member, to whose load a restart adds.
-        let is_paced = !self.pacing_rx.borrow().window.duration().is_zero();
+        let is_paced = !self.facts_rx.borrow().pacing.window.duration().is_zero();
         if !is_paced && self.dial.is_some() && self.dial_started.elapsed() >= STALE_DIAL_AGE {
             self.act(LinkAction::Dial).await;
         }
@@ -306,8 +376,8 @@ impl LinkTask {
             (LinkAction::Dial, Some(addr)) => {
                 let endpoint = self.endpoint.clone();
                 let (member, last) = (self.member, self.last_reached);
-                let purpose = self.pacing_rx.borrow().purpose();
-                (self.dial_started, self.purpose) = (Instant::now(), purpose);
+                let purpose = self.facts_rx.borrow().pacing.purpose();
+                self.dial_started = Instant::now();
                 self.dial = Some(Box::pin(async move {
                     endpoint.connect_member_for(purpose, member, &addr, last).await
                 }));
@@ -322,8 +392,12 @@ impl LinkTask {
         match result {
             Ok(session) => {
                 self.link.handle_dialled(now);
-                self.unanswered = (0, 0);
-                self.last_reached = Some(session.remote_addr());
+                // With another port, it is the address of a proxy or of the web port.
+                let is_own = |addr: &SocketAddr| {
+                    self.addr.as_ref().is_some_and(|it| it.port() == addr.port())
+                };
+                self.last_reached =
+                    Some(session.remote_addr()).filter(is_own).or(self.last_reached);
                 self.came_up_tx.send_replace(());
                 self.came_up_rx.mark_unchanged();
                 self.put(Some(session.clone()));
@@ -353,7 +427,13 @@ impl LinkTask {
     }
 
     fn put(&self, session: Option<Session>) -> Option<Session> {
-        std::mem::replace(&mut *self.slot.lock(), session)
+        let is_up = session.is_some();
+        let old = std::mem::replace(&mut *self.slot.lock(), session);
+        self.facts_tx.send_if_modified(|facts| match is_up {
+            true => facts.up.insert(self.member),
+            false => facts.up.remove(&self.member),
+        });
+        old
     }
 
     /// Reports a connection event to the owner of [`Links`]. The task keeps running if the event

@@ -133,7 +133,7 @@ pub(crate) struct SessionParams {
 /// Maximum calls queued for `accept_call`. Further calls are subject to backpressure.
 const CALLS_WAITING_MAX: usize = 64;
 /// Deadline of [`Session::call`].
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
     /// Starts the tasks of a session; they end with its connection.
@@ -205,9 +205,20 @@ impl Session {
         self.shared.id
     }
 
-    /// Sends a keep-alive now, and ends the slower loss recovery of a low-priority session.
-    pub(crate) fn ping_urgently(&self) {
-        self.shared.connection.quic.ping_urgently();
+    /// Pings the peer whenever it has been quiet for `interval`.
+    pub(crate) fn set_keep_alive(&self, interval: Duration) {
+        self.shared.connection.quic.set_keep_alive(interval);
+    }
+
+    /// Sends a ping now, so that the session ends if the peer is gone.
+    pub fn ping(&self) {
+        self.shared.connection.quic.ping();
+    }
+
+    /// Makes a low-priority session recover from loss and time out like any other.
+    pub(crate) fn raise_priority(&self, response_timeout: Duration) {
+        self.shared.connection.quic.raise_priority();
+        self.shared.connection.quic.set_response_timeout(response_timeout);
     }
 
     pub fn remote_addr(&self) -> SocketAddr {
@@ -359,6 +370,37 @@ impl Session {
             Ok((response, ChannelReader::new(body)))
         };
         Ok((writer, pending))
+    }
+
+    /// Makes `request` on behalf of the caller of `call`, and passes the bytes of both streams on
+    /// unread, including the response. Returns when both directions have ended.
+    ///
+    /// # Errors
+    /// [`SessionError`] if either side aborts its stream or loses its session.
+    pub async fn forward(
+        &self,
+        call: IncomingCall,
+        request: &CallRequest,
+    ) -> Result<(), SessionError> {
+        let (class, connection) = (call.class(), &self.shared.connection);
+        let frame = framed(Some(StreamHeader::Call(class).to_byte()), request)?;
+        let abandoned = call.abandoned();
+        let (from_caller, to_caller) = call.into_channel().split();
+        let passed = async {
+            let (writer, recv) = self.open_stream(class).await?;
+            let mut to_callee = ChannelWriter::new(writer, Arc::clone(connection));
+            let body = Body::new(FrameReader::new(recv, FRAME_BYTES_MAX), Arc::clone(connection));
+            to_callee.write(frame).await?;
+            // The callee may respond without reading the rest of the request.
+            let request = async { from_caller.copy_to(to_callee).await.or(Ok(())) };
+            tokio::try_join!(request, ChannelReader::new(body).copy_to(to_caller)).map(drop)
+        };
+        // A finished response also counts as abandoned, while the caller may still be sending.
+        tokio::pin!(passed);
+        tokio::select! {
+            passed = &mut passed => passed,
+            () = abandoned => tokio::time::timeout(CALL_TIMEOUT, passed).await.unwrap_or(Ok(())),
+        }
     }
 
     /// Waits for the next call from the peer. Cancel-safe.

@@ -23,6 +23,8 @@ pub struct SessionStats {
     /// Sent bytes that the peer has acknowledged.
     pub delivered_bytes: u64,
     pub received_bytes: u64,
+    /// Bytes with IPv4 and UDP headers, as a provider counts them: `[sent, received]`.
+    pub ip_bytes: [u64; 2],
     pub sent_packets: u64,
     pub lost_packets: u64,
     pub congestion_window_bytes: u64,

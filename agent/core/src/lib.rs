@@ -24,6 +24,7 @@
 
 pub mod desired;
 pub mod disks;
+pub mod heartbeat;
 pub mod host;
 pub mod leadership;
 pub mod migration;

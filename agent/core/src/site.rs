@@ -59,13 +59,23 @@ pub struct SiteOptions {
     /// The shortest lease that this host can enforce.
     pub lease_min: Millis,
     pub heartbeat_interval: Duration,
+    /// Time by which the host currently stretches that interval.
+    pub heartbeat_slack: Duration,
 }
 
 impl SiteOptions {
     /// Returns the options of a host that has just booted, with the default configuration.
     pub fn new(host: HostId, run: u64, wall_clock: Timestamp) -> Self {
         let (inherited, heartbeat_interval) = (HeldLease::default(), Duration::from_secs(1));
-        Self { host, run, wall_clock, inherited, lease_min: Millis::ZERO, heartbeat_interval }
+        Self {
+            host,
+            run,
+            wall_clock,
+            inherited,
+            lease_min: Millis::ZERO,
+            heartbeat_interval,
+            heartbeat_slack: Duration::ZERO,
+        }
     }
 }
 
@@ -245,6 +255,10 @@ impl SiteMember {
 
     pub(crate) fn handle_fencer(&mut self, is_running: bool) {
         self.is_fencer_running = is_running;
+    }
+
+    pub(crate) fn set_heartbeat_period(&mut self, period: Duration) {
+        self.options.heartbeat_slack = period.saturating_sub(self.options.heartbeat_interval);
     }
 
     /// Handles the leader's answer to a heartbeat.
@@ -703,6 +717,7 @@ impl SiteMember {
             VoterId::Host(_) => voter_timeout(site.timers.lease),
             VoterId::Witness => {
                 (2 * voter_timeout(site.timers.lease)).max(self.options.heartbeat_interval * 3)
+                    + self.options.heartbeat_slack
             }
         }
     }

@@ -113,6 +113,21 @@ impl CappedLink {
         self.caps = caps;
     }
 
+    pub(crate) fn set_metered(&mut self, is_metered: bool) {
+        self.share.set_metered(is_metered);
+    }
+
+    /// Returns when the site's quota renews, if it is used up.
+    pub(crate) fn quota_spent_until(&self, at: Timestamp) -> Option<Timestamp> {
+        let quota = self.share.remaining_quota(&self.caps, at)?;
+        (quota.remaining == ByteCount::ZERO).then_some(quota.renewed_at)
+    }
+
+    /// Returns the used part of the site's monthly quota, or `None` if it has none.
+    pub(crate) fn monthly_quota_used(&self, at: Timestamp) -> Option<f64> {
+        self.share.monthly_quota_used(&self.caps, at)
+    }
+
     /// Records the traffic since the last call, reports this host's demand to the `leader`, and
     /// updates all limits.
     pub(crate) fn rebalance(
@@ -167,9 +182,8 @@ impl CappedLink {
         let known = std::mem::take(&mut self.sessions);
         for session in sessions {
             let mut usage = known.get(&session.stable_id()).copied().unwrap_or_default();
-            let (stats, [sent, received]) = (session.stats(), usage.totals);
-            usage.totals = [stats.sent_bytes, stats.received_bytes];
-            let bytes = [stats.sent_bytes - sent, stats.received_bytes - received];
+            let [sent, received] = std::mem::replace(&mut usage.totals, session.stats().ip_bytes);
+            let bytes = [usage.totals[0] - sent, usage.totals[1] - received];
             record(&mut usage.rates, bytes.map(ByteCount));
             self.sessions.insert(session.stable_id(), usage);
         }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use novacron_http::proxy::ProxyError;
 use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::uplink::{LocalUplink, MemberUplink, UplinkState};
 use novacron_protocol::{MemberId, Millis, Timestamp, UtcTime};
 use novacron_transport::pki::certificate::CertificateError;
-use novacron_transport::{ConnectError, Identity, LinkEvent, renew};
+use novacron_transport::web::WebError;
+use novacron_transport::{CloseReason, ConnectError, Identity, LinkEvent, SessionError, renew};
 
 use crate::control::members::own_address;
 
@@ -26,11 +28,20 @@ impl UplinkDiagnosis {
         Self { members: BTreeMap::new(), lost_at: now, has_connected: false }
     }
 
-    pub(crate) fn handle_link(&mut self, now: Duration, event: &LinkEvent, identity: &Identity) {
+    pub(crate) fn handle_link(
+        &mut self,
+        now: Duration,
+        event: &LinkEvent,
+        identity: &Identity,
+        is_metered: bool,
+    ) {
         let (member, state, detail) = match event {
             LinkEvent::Up(member, _) => {
                 self.has_connected = true;
                 (member, UplinkState::Connected, String::new())
+            }
+            LinkEvent::Down(member, SessionError::Closed(CloseReason::Finished)) if is_metered => {
+                (member, UplinkState::Unused, String::new())
             }
             LinkEvent::Down(member, error) => {
                 self.lost_at = now;
@@ -66,12 +77,13 @@ impl UplinkDiagnosis {
             has_connected: self.has_connected,
             clock: UtcTime(clock),
             members,
+            quota_spent_until: None,
         }
     }
 }
 
 /// `has_expired` tells whether this host's own certificate has.
-fn classify(error: &ConnectError, has_expired: bool) -> UplinkState {
+pub(crate) fn classify(error: &ConnectError, has_expired: bool) -> UplinkState {
     let out_of_date =
         [CertificateError::Expired.to_string(), CertificateError::NotYetValid.to_string()];
     match error {
@@ -79,7 +91,20 @@ fn classify(error: &ConnectError, has_expired: bool) -> UplinkState {
         ConnectError::Unreachable { addr, .. } if own_address([*addr]).is_none() => {
             UplinkState::NoRoute
         }
-        ConnectError::Unreachable { .. } => UplinkState::NoAnswer,
+        ConnectError::Unreachable { .. }
+        | ConnectError::Blocked(
+            WebError::Absent(_) | WebError::Proxy(ProxyError::Upstream { .. }),
+        ) => UplinkState::NoAnswer,
+        ConnectError::Blocked(WebError::Proxy(ProxyError::Unreachable { .. })) => {
+            UplinkState::ProxyUnreachable
+        }
+        ConnectError::Blocked(WebError::Proxy(ProxyError::Credentials { .. })) => {
+            UplinkState::ProxyCredentials
+        }
+        ConnectError::Blocked(
+            WebError::Proxy(ProxyError::Refused { .. }) | WebError::NoWebSocket { .. },
+        ) => UplinkState::ProxyRefused,
+        ConnectError::Blocked(WebError::CaptivePortal { .. }) => UplinkState::CaptivePortal,
         ConnectError::Untrusted { detail, .. } if out_of_date.contains(detail) => {
             UplinkState::WrongClock
         }

@@ -2,6 +2,7 @@
 
 mod backup_files;
 mod export;
+mod guest_port;
 mod power;
 mod serial;
 mod upgrade;
@@ -239,6 +240,10 @@ impl RpcHandler {
         let Ok(permit) = Arc::clone(&self.consoles).try_acquire_owned() else {
             return Err(CallRejection::Busy);
         };
+        if let ConsoleKind::Port(port) = port {
+            let socket = Box::pin(self.open_guest_port(vm, port)).await?;
+            return Ok(OpenConsole { socket, history: None, permit });
+        }
         if port == ConsoleKind::Vnc {
             let socket = self.open_port(vm, port).await?;
             return Ok(OpenConsole { socket, history: None, permit });

@@ -470,6 +470,11 @@ async fn serve_member(
                 blobs.endpoint.start_fault(fault.clone());
                 // The member aborts the drill if the response is lost.
                 let _ = call.respond(&CallResponse::Done).await;
+            } else if let CallRequest::Relayed = call.request() {
+                // The other host asks again if the channel fails.
+                if let Ok(channel) = call.open_channel(&CallResponse::Done).await {
+                    blobs.endpoint.serve_pipe(channel.into_pipe());
+                }
             } else if let CallRequest::Upgrade(request) = call.request() {
                 let report = Box::pin(rpc_handler.handle_upgrade(*request.clone(), blobs)).await;
                 let _ = call.respond(&CallResponse::Upgrade(report.into())).await;

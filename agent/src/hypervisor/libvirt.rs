@@ -531,10 +531,13 @@ impl GuestDriver for Libvirt {
     }
 
     fn open_port(&self, vm: VmId, port: ConsoleKind) -> HypervisorResult<UnixStream> {
-        self.call(|connection| match port {
-            ConsoleKind::Serial => console::serial(&self.uri, vm),
-            ConsoleKind::Vnc => console::screen(&connection.domain(vm)?),
-        })
+        match port {
+            ConsoleKind::Serial => self.call(|_| console::serial(&self.uri, vm)),
+            ConsoleKind::Vnc => self.call(|connection| console::screen(&connection.domain(vm)?)),
+            ConsoleKind::Port(_) => {
+                Err(HypervisorError::Refused(format!("a {port} is not a console")))
+            }
+        }
     }
 
     fn screenshot(&self, vm: VmId) -> HypervisorResult<Vec<u8>> {

@@ -26,7 +26,7 @@ use novacron_protocol::wire::call::{CallRequest, CallResponse, DestinationStatus
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ByteCount, VmId};
-use novacron_transport::{Endpoint, Links, Session};
+use novacron_transport::{Links, Session};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -53,7 +53,6 @@ use crate::storage::layout::VmFiles;
 #[derive(Debug, Clone)]
 pub(crate) struct MigrationSource {
     pub(super) workers: HypervisorWorkers,
-    endpoint: Endpoint,
     links: Arc<Links>,
     pub(super) vms: VmFiles,
     pub(super) images: Arc<ImageStore>,
@@ -112,7 +111,6 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 impl MigrationSource {
     pub(crate) fn new(
         workers: HypervisorWorkers,
-        endpoint: Endpoint,
         links: Arc<Links>,
         vms: VmFiles,
         images: Arc<ImageStore>,
@@ -120,7 +118,7 @@ impl MigrationSource {
         multifd: Option<NonZeroU8>,
     ) -> Self {
         let active = Arc::default();
-        Self { workers, endpoint, links, vms, images, migration_cache, multifd, active }
+        Self { workers, links, vms, images, migration_cache, multifd, active }
     }
 
     /// Migrates the VM `desired` to its destination host. If `cancellation` fires before the
@@ -582,9 +580,17 @@ impl MigrationSource {
         for _ in 0..DIALS {
             let connected = match desired.cluster_move {
                 Some(DesiredMove { cluster, .. }) => {
-                    Box::pin(self.endpoint.connect_foreign(to.address, cluster, host, true)).await
+                    Box::pin(self.links.endpoint().connect_foreign(to.address, cluster, host, true))
+                        .await
                 }
-                None => Box::pin(self.endpoint.connect_for_bulk(to.address, host)).await,
+                // The members relay only for a migration that they know of, and so for no dry run.
+                None if desired.migration_role.is_resident() => {
+                    Box::pin(self.links.endpoint().connect_for_bulk(to.address, host)).await
+                }
+                None => {
+                    Box::pin(self.links.connect_host(to.to, to.address, TrafficClass::Migration))
+                        .await
+                }
             };
             match connected {
                 Ok(session) => return Ok(session),

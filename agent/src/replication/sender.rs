@@ -23,7 +23,7 @@ use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ByteCount, ClusterId, HostId, ObjectId, OperationId, Timestamp, VmId};
-use novacron_transport::{Endpoint, Session};
+use novacron_transport::{Links, Session};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -58,7 +58,7 @@ pub(crate) type SenderStatuses = BTreeMap<VmId, ReplicaStatus>;
 #[derive(Debug)]
 pub(crate) struct Replicator {
     copier: DiskCopier,
-    endpoint: Endpoint,
+    links: Arc<Links>,
     clock: Clock,
     jobs_rx: watch::Receiver<ReplicationJobs>,
     statuses: watch::Sender<SenderStatuses>,
@@ -106,12 +106,12 @@ const PIPE_BYTES: usize = 1 << 20;
 impl Replicator {
     pub(crate) fn new(
         copier: DiskCopier,
-        endpoint: Endpoint,
+        links: Arc<Links>,
         clock: Clock,
         jobs_rx: watch::Receiver<ReplicationJobs>,
     ) -> Self {
         let statuses = watch::Sender::default();
-        Self { copier, endpoint, clock, jobs_rx, statuses, copied: BTreeMap::new() }
+        Self { copier, links, clock, jobs_rx, statuses, copied: BTreeMap::new() }
     }
 
     pub(crate) fn statuses(&self) -> watch::Receiver<SenderStatuses> {
@@ -216,9 +216,11 @@ impl Replicator {
     async fn connect(&self, job: &ReplicationJob) -> Result<Session, ReplicationError> {
         let host = Some(Peer::Host(job.to));
         let Some(cluster) = job.cluster else {
-            return self.endpoint.connect_for_bulk(job.address, host).await.map_err(failed);
+            return Box::pin(self.links.connect_host(job.to, job.address, TrafficClass::Bulk))
+                .await
+                .map_err(failed);
         };
-        let session = self.endpoint.connect_foreign(job.address, cluster, host, true).await;
+        let session = self.links.endpoint().connect_foreign(job.address, cluster, host, true).await;
         session.map_err(|error| ReplicationError::PeerUnreachable(error.to_string()))
     }
 

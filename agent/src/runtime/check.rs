@@ -4,14 +4,17 @@
 //! transient guest with a disk in each storage directory, on a network of the running network service,
 //! and with huge pages if the host has any. It is safe on a host that runs VMs.
 
+mod finding;
+mod uplink;
+
 use std::fs::{self, Permissions};
+use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::num::NonZeroU32;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use novacron_protocol::host::{HostPlatform, SecureBootKeys};
 use novacron_protocol::vm::{HardwareVersion, Nic, NicModel};
@@ -20,6 +23,8 @@ use rustix::fs::Access;
 use tempfile::TempDir;
 use uuid::Uuid;
 
+pub use self::finding::{CheckStatus, HostFinding};
+pub use self::uplink::uplink;
 use crate::config::Config;
 use crate::disk::DiskLocation;
 use crate::files::{self, DIR_MODE};
@@ -30,24 +35,6 @@ use crate::hypervisor::{
 };
 use crate::network::service;
 use crate::runtime::admin_socket;
-
-/// The result of one check.
-#[derive(Debug)]
-pub struct HostFinding {
-    pub status: CheckStatus,
-    subject: &'static str,
-    detail: String,
-}
-
-/// Severity of a [`HostFinding`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CheckStatus {
-    Passed,
-    /// VMs can run, but slowly or without some feature.
-    Warning,
-    /// The host cannot work as configured.
-    Failed,
-}
 
 const APPARMOR_ENABLED: &str = "/sys/module/apparmor/parameters/enabled";
 /// The AppArmor profile from which libvirt derives the profile of each QEMU process.
@@ -298,40 +285,4 @@ fn output(command: &mut Command) -> io::Result<String> {
         .map_err(|cause| io::Error::other(failed(cause)))?
         .trim()
         .to_owned())
-}
-
-impl HostFinding {
-    /// Reports an error in `result` as a failure, followed by `hint`.
-    fn require(
-        subject: &'static str,
-        result: Result<impl fmt::Display, impl fmt::Display>,
-        hint: &str,
-    ) -> Self {
-        let (status, detail) = match result {
-            Ok(detail) => (CheckStatus::Passed, detail.to_string()),
-            Err(error) => (CheckStatus::Failed, format!("{error}; {hint}")),
-        };
-        Self { status, subject, detail }
-    }
-
-    /// Reports an error in `result` as a warning, followed by `hint`.
-    fn recommend(
-        subject: &'static str,
-        result: Result<impl fmt::Display, impl fmt::Display>,
-        hint: &str,
-    ) -> Self {
-        let status = if result.is_ok() { CheckStatus::Passed } else { CheckStatus::Warning };
-        Self { status, ..Self::require(subject, result, hint) }
-    }
-}
-
-impl fmt::Display for HostFinding {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let status = match self.status {
-            CheckStatus::Passed => "ok",
-            CheckStatus::Warning => "warn",
-            CheckStatus::Failed => "FAIL",
-        };
-        write!(formatter, "{status:<5} {:<9} {}", self.subject, self.detail)
-    }
 }

@@ -17,9 +17,10 @@ use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::signed::SignedDesiredSet;
 use novacron_protocol::wire::site::SiteMessage;
-use novacron_protocol::{MemberId, Millis, VmId};
+use novacron_protocol::wire::uplink::LocalUplink;
+use novacron_protocol::{MemberId, Millis, UtcTime, VmId};
 use novacron_transport::pba::BandwidthCaps;
-use novacron_transport::{ConnectError, LinkEvent, ReconnectPacing};
+use novacron_transport::{CloseReason, ConnectError, LinkEvent, ReconnectPacing, SessionError};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -58,7 +59,6 @@ impl Agent {
         mut messages_rx: mpsc::Receiver<ControlMessage>,
     ) -> Result<(), RunError> {
         let mut heartbeats = ticks(self.config.heartbeat_interval());
-        let mut intervals = 0_u32;
         let mut upkeep = ticks(UPKEEP_INTERVAL);
         let mut inventory_refresh = ticks(INVENTORY_INTERVAL);
         let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
@@ -127,13 +127,7 @@ impl Agent {
                     if self.core.desired().site.is_some() || self.core.protected().next().is_some() {
                         self.core.handle_fencer(self.lease.check_fencer());
                     }
-                    let pacing = self.pacing();
-                    uplink.links().set_pacing(pacing);
-                    intervals += 1;
-                    if intervals >= pacing.intervals_per_heartbeat(heartbeats.period()) {
-                        intervals = 0;
-                        self.reporter.send_heartbeat(uplink, self.heartbeat());
-                    }
+                    self.tick_heartbeat(uplink);
                     let due = || self.core.poll_address_lookups(clock::since_boot());
                     self.executor.calls.look_up_addresses(due);
                 }
@@ -144,6 +138,18 @@ impl Agent {
                 }
                 _ = rebalances.tick(), if self.link.is_some() => self.rebalance_link(uplink),
             }
+        }
+    }
+
+    /// Sends a heartbeat if one is due.
+    fn tick_heartbeat(&mut self, uplink: &Uplink) {
+        let (pacing, interval) = (self.pacing(), self.config.heartbeat_interval());
+        uplink.links().set_pacing(pacing);
+        let period = pacing.intervals_per_heartbeat(interval);
+        self.core.set_heartbeat_period(interval * period);
+        if self.heartbeat_timer.handle_tick(period, self.core.generation()) {
+            self.samples.flush();
+            self.reporter.send_heartbeat(uplink, self.heartbeat());
         }
     }
 
@@ -309,12 +315,14 @@ impl Agent {
                     backups: &self.local_backups,
                     host: &self.name,
                     origin: &origin,
-                    uplink: self.diagnosis.describe(
-                        now,
-                        clock,
-                        members,
-                        self.reporter.is_connected(),
-                    ),
+                    uplink: LocalUplink {
+                        quota_spent_until: self
+                            .link
+                            .as_ref()
+                            .and_then(|link| link.quota_spent_until(self.clock.timestamp()))
+                            .map(UtcTime),
+                        ..self.diagnosis.describe(now, clock, members, self.reporter.is_connected())
+                    },
                 };
                 admin_requests::handle(&mut self.core, context, now, request, response_tx);
             }
@@ -425,7 +433,9 @@ impl Agent {
         self.update_link_caps();
         if let Some(link) = &mut self.link {
             let leader = self.reporter.leader().and_then(|leader| uplink.session(leader));
+            link.set_metered(self.core.saves_traffic());
             link.rebalance(self.clock.timestamp(), &uplink.sessions(), leader.as_ref());
+            self.samples.set_quota_used(link.monthly_quota_used(self.clock.timestamp()));
         }
     }
 
@@ -436,7 +446,12 @@ impl Agent {
 
     fn handle_link(&mut self, event: LinkEvent, uplink: &Uplink) {
         let identity = uplink.endpoint().identity().current();
-        self.diagnosis.handle_link(clock::since_boot(), &event, &identity);
+        self.diagnosis.handle_link(
+            clock::since_boot(),
+            &event,
+            &identity,
+            uplink.links().is_metered(),
+        );
         match event {
             LinkEvent::Up(member, session) => {
                 tracing::info!(%member, addr = %session.remote_addr(), "connected");
@@ -448,6 +463,11 @@ impl Agent {
                     inventory.address = inventory.address.or_else(|| uplink.own_address());
                 }
                 self.core.handle_member_connected(clock::since_boot());
+            }
+            LinkEvent::Down(member, SessionError::Closed(CloseReason::Finished))
+                if uplink.links().is_metered() =>
+            {
+                tracing::info!(%member, "closed a session that a metered host does not need");
             }
             LinkEvent::Down(member, error) => {
                 tracing::warn!(%member, %error, "disconnected; VMs keep running");
@@ -500,6 +520,7 @@ impl Agent {
             window: self.members.window(),
             holds_lease: self.core.depends_on_contact(),
             leader: self.reporter.leader(),
+            is_metered: self.core.saves_traffic(),
         }
     }
 
@@ -517,6 +538,7 @@ impl Agent {
             ToAgent::Leadership { term, leader } => {
                 if self.reporter.handle_leadership(term, leader) {
                     tracing::info!(%term, leader = leader.map(|leader| leader.0), "leadership changed");
+                    uplink.links().set_pacing(self.pacing());
                 }
             }
             ToAgent::Members(members) => {
@@ -546,6 +568,7 @@ impl Agent {
                 // Times count from boot, so a send time in the future means that the heartbeat was
                 // sent before a reboot. Ignore its acknowledgement.
                 if sent <= now {
+                    self.heartbeat_timer.handle_answer();
                     self.core.handle_acknowledged(now, sent, stored);
                 }
             }

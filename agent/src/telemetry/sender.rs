@@ -1,7 +1,8 @@
 //! Spools each row of samples and sends it to the control plane.
 //!
 //! The live channel carries only the newest row. Whenever it may have skipped a row, a second
-//! channel in the bulk traffic class sends the spooled rows that the member lacks.
+//! channel in the bulk traffic class sends the spooled rows that the member lacks. On a metered
+//! uplink, rows wait for the next heartbeat, so that they cause fewer packets.
 
 use std::io::{self, ErrorKind};
 use std::num::NonZeroU16;
@@ -40,6 +41,8 @@ const FREE_BYTES_MIN: u64 = 64 << 20;
 const QUEUED_ROWS_MAX: usize = 32;
 /// Interval at which the agent checks its clock, the member's coverage and its choice of member.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// The same on a metered uplink, where a check needs new sessions.
+const METERED_RECHECK_INTERVAL: Duration = Duration::from_secs(12 * 3_600);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
@@ -62,6 +65,7 @@ struct SenderShared {
     status: Mutex<SenderStatus>,
     newest: watch::Sender<Option<Batch>>,
     backfill_due: Notify,
+    flush_due: Notify,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -70,6 +74,7 @@ struct SenderStatus {
     is_loaded: bool,
     clock: SampleClock,
     spool_bytes: Option<u64>,
+    quota_used: Option<f64>,
     /// Samples that were discarded because the spool's queue was full.
     overflowed: u64,
     /// Samples that could not be spooled. They are lost unless the host was connected.
@@ -110,6 +115,7 @@ impl SampleSender {
             status: Mutex::default(),
             newest: watch::Sender::default(),
             backfill_due: Notify::new(),
+            flush_due: Notify::new(),
         });
         let (rows_tx, rows_rx) = mpsc::channel(QUEUED_ROWS_MAX);
         tokio::spawn(Arc::clone(&shared).run(rows_rx));
@@ -141,6 +147,16 @@ impl SampleSender {
         }
     }
 
+    /// Sends the rows that wait for a heartbeat.
+    pub(crate) fn flush(&self) {
+        self.shared.flush_due.notify_one();
+    }
+
+    /// Sets the used part of the site's monthly quota, for the next rows.
+    pub(crate) fn set_quota_used(&self, ratio: Option<f64>) {
+        self.shared.status.lock().quota_used = ratio;
+    }
+
     /// Adds the sender's own metrics to `row`.
     pub(crate) fn report(&self, row: &mut BatchBuilder) {
         let status = *self.shared.status.lock();
@@ -150,6 +166,9 @@ impl SampleSender {
         };
         if let Some(bytes) = status.spool_bytes {
             push("novacron_agent_spool_bytes", &[], MetricKind::Gauge, 0, bytes.cast_signed());
+        }
+        if let Some(ratio) = status.quota_used {
+            push("novacron_link_quota_used_ratio", &[], MetricKind::Gauge, 3, (ratio * 1e3) as i64);
         }
         if let Some(ms) = status.clock.offset_ms(self.shared.wall.system_time(), since_boot()) {
             push("novacron_agent_clock_offset_seconds", &[], MetricKind::Gauge, 3, ms);
@@ -279,20 +298,30 @@ impl SenderShared {
         let (member, mut channel, have) = self.open(TrafficClass::Telemetry).await;
         let (opened, mut newest) = (Instant::now(), self.newest.subscribe());
         let (mut encoder, mut sent_through) = (BatchEncoder::default(), None);
-        while opened.elapsed() < RECHECK_INTERVAL || self.owners().first() == Some(&member) {
-            let batch = newest.borrow_and_update().clone();
+        let (mut waiting, mut is_new) = (Vec::<Vec<u8>>::new(), true);
+        let may_improve = || !self.links.is_metered() && self.owners().first() != Some(&member);
+        while opened.elapsed() < RECHECK_INTERVAL || !may_improve() {
+            let batch = is_new.then(|| newest.borrow_and_update().clone()).flatten();
+            let mut has_gap = false;
             if let Some(batch) = batch.filter(|batch| self.is_wanted(batch, &have)) {
-                channel.send(&encoder.encode(&batch)?).await?;
+                waiting.push(encoder.encode(&batch)?);
+                has_gap = sent_through.replace(batch.span().through) != Some(batch.span().after);
+            }
+            if !is_new || has_gap || !self.links.is_metered() {
+                for message in waiting.drain(..) {
+                    channel.send(&message).await?;
+                }
                 // On a slow link, skip to the newest row instead of queuing stale ones.
                 channel.drained().await?;
-                if sent_through.replace(batch.span().through) != Some(batch.span().after) {
-                    self.backfill_due.notify_one();
-                }
             }
-            tokio::select! {
-                _ = newest.changed() => {}
+            if has_gap {
+                self.backfill_due.notify_one();
+            }
+            is_new = tokio::select! {
+                _ = newest.changed() => true,
+                () = self.flush_due.notified() => false,
                 error = channel.closed() => return Err(error.into()),
-            }
+            };
         }
         Ok(channel.finish().await?)
     }
@@ -302,6 +331,7 @@ impl SenderShared {
         loop {
             let _ = timeout(delay, self.backfill_due.notified()).await;
             delay = match self.send_backlog().await {
+                Ok(()) if self.links.is_metered() => METERED_RECHECK_INTERVAL,
                 Ok(()) => RECHECK_INTERVAL,
                 Err(error) => {
                     tracing::debug!(%error, "cannot send spooled metrics");
@@ -312,6 +342,8 @@ impl SenderShared {
     }
 
     async fn send_backlog(self: &Arc<Self>) -> Result<(), PushError> {
+        // The leader need not be an owner.
+        let _all_members = self.links.connect_all();
         let (_, mut channel, have) = self.open(TrafficClass::Bulk).await;
         // Spool failures are reported when rows are appended.
         let covered = have.clone();

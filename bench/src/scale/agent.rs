@@ -141,7 +141,7 @@ impl SimulatedAgent {
                 _ = holds_reports.changed() => {}
                 _ = ticks.tick() => {
                     let Self { window, holds_lease, leadership: (_, leader), .. } = self;
-                    let pacing = ReconnectPacing { window, holds_lease, leader };
+                    let pacing = ReconnectPacing { window, holds_lease, leader, is_metered: false };
                     self.links.set_pacing(pacing);
                     intervals += 1;
                     intervals %= pacing.intervals_per_heartbeat(HEARTBEAT_INTERVAL);

@@ -84,6 +84,9 @@ pub(crate) struct SiteSettings {
     /// Limit the uplink's bandwidth, as in 'mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s'
     #[arg(long, value_name = "CAPS")]
     link_caps: Option<String>,
+    /// Send as little as possible over the uplink; give it a budget with `--link-caps 2GB/month`
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    metered: Option<bool>,
     /// Restart a host's HA VMs elsewhere after it has been silent for this long [default: 5s]
     #[arg(long, value_name = "DURATION")]
     lease: Option<Millis>,
@@ -114,6 +117,7 @@ impl SiteSettings {
         spec.description = self.description.unwrap_or(spec.description.clone());
         spec.time_zone = self.time_zone.unwrap_or(spec.time_zone.clone());
         spec.encryption = self.encryption.unwrap_or(spec.encryption);
+        spec.metered = self.metered.unwrap_or(spec.metered);
         spec.link_caps = self.link_caps.or(spec.link_caps.take());
         spec.failover.lease = self.lease.unwrap_or(spec.failover.lease);
         spec.failover.startup_grace = self.startup_grace.unwrap_or(spec.failover.startup_grace);
@@ -229,6 +233,9 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
         .push("link caps", Cell::or_dash(spec.link_caps.as_ref()))
         .push("lease", Cell::new(spec.failover.lease))
         .push("startup grace", Cell::new(spec.failover.startup_grace));
+    if spec.metered {
+        fields.push("uplink", Cell::new("metered"));
+    }
     if spec.encryption != SiteEncryption::Off {
         fields.push("encryption", Cell::new(spec.encryption));
     }

@@ -15,6 +15,7 @@ pub(super) mod inventory;
 pub(crate) mod local;
 mod local_console;
 mod nic;
+mod port_forward;
 mod recover;
 mod rename;
 mod screenshot;
@@ -323,11 +324,16 @@ pub(crate) enum VmCommand {
   novacron vm console web1 --tail 4KiB
   novacron vm console web1 --tail 256KiB --raw > web1.log")]
     Console(console::ConsoleArgs),
-    /// Connect to a VM's IP address with ssh
+    /// Connect to a VM with ssh, through the API and its host
     #[command(after_help = "Examples:
   novacron vm ssh debian@web1
-  novacron vm ssh debian@web1 -- -J rack1-a uptime")]
-    Ssh(guest::SshArgs),
+  novacron vm ssh debian@web1 --direct -- -J rack1-a uptime")]
+    Ssh(port_forward::SshArgs),
+    /// Forward local TCP ports to a VM, through the API and its host
+    #[command(after_help = "Examples:
+  novacron vm port-forward web1 8080:80
+  novacron vm port-forward db1 5432 :9187")]
+    PortForward(port_forward::PortForwardArgs),
     /// Run a program in a VM through its guest agent
     ///
     /// Prints the program's output when it ends, and exits with its status.
@@ -519,7 +525,8 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         }
         VmCommand::Metrics { vm, range } => metrics::chart::vm(invocation, &vm, &range),
         VmCommand::Console(console) => console::console(invocation, &console),
-        VmCommand::Ssh(args) => guest::ssh(invocation, &args),
+        VmCommand::Ssh(args) => port_forward::ssh(invocation, &args),
+        VmCommand::PortForward(args) => port_forward::forward(invocation, &args),
         VmCommand::Exec(args) => guest::exec(invocation, &args),
         VmCommand::Copy(args) => guest::copy(invocation, &args),
         VmCommand::Vnc { vm, port } => console::vnc(invocation, &vm, port),

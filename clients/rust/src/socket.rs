@@ -1,11 +1,12 @@
 //! WebSocket client for interactive consoles.
 
 use std::io::{self, ErrorKind};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use novacron_api::ProblemCode;
+use novacron_http::proxy::{self, ProxySettings};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -91,11 +92,12 @@ impl Client {
     fn dial(&self, endpoint: &Endpoint) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let uri: Uri = endpoint.to_string().parse().map_err(io::Error::other)?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let mut tcp = Err(io::Error::from(ErrorKind::NotFound));
-        for address in (host.as_str(), uri.port_u16().unwrap_or(443)).to_socket_addrs()? {
-            tcp = tcp.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
-        }
-        let tcp = tcp?;
+        let target =
+            format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
+        let tcp = match ProxySettings::current().proxy_for(&host, true) {
+            Some(via) => proxy::connect(via, &target, CONNECT_TIMEOUT).map_err(io::Error::other)?,
+            None => proxy::dial(&target, CONNECT_TIMEOUT)?,
+        };
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut roots = RootCertStore::empty();

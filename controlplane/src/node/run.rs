@@ -164,6 +164,12 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let listener = TcpListener::bind(config.api_listen)
         .await
         .map_err(|source| MemberError::Listen { addr: config.api_listen, source })?;
+    let tunnel_listener = match config.tunnel_listen {
+        Some(addr) => Some(
+            TcpListener::bind(addr).await.map_err(|source| MemberError::Listen { addr, source })?,
+        ),
+        None => None,
+    };
 
     let peers = PeerSessions::default();
     let mesh = RaftMesh::new(own, peers.clone());
@@ -234,7 +240,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         spans: spans.clone(),
         agent_events: agent_events_tx,
         snapshot_receiver: SnapshotReceiver::default(),
-        cluster_info: ClusterInfo::follow(cluster.clone()),
+        cluster_info: ClusterInfo::follow(cluster.clone(), peers.clone()),
         bandwidth_profiles: bandwidth_profiles.clone(),
         site_links: SiteLinks::default(),
         mesh,
@@ -392,7 +398,18 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     };
     let router = api::router(context);
     federation.start(&tasks, router.clone(), foreign_sessions);
-    let api = api_runtime.spawn(api::serve(listener, tls, router, config.limits, shutdown));
+    let tunnels = api::tunnel_router(endpoint.clone());
+    if let Some(listener) = tunnel_listener {
+        let (tls, never) = (Arc::clone(&tls), std::future::pending());
+        api_runtime.spawn(api::serve(listener, tls, tunnels.clone(), config.limits, never));
+    }
+    let api = api_runtime.spawn(api::serve(
+        listener,
+        tls,
+        router.merge(tunnels),
+        config.limits,
+        shutdown,
+    ));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));
     tracing::info!(

@@ -43,6 +43,7 @@ use crate::raft::{RaftHandle, SnapshotRejection};
 use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::authority::{AllowedImages, HostAuthorizer};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
+use crate::rpc::forwarding;
 use crate::rpc::repository_relay::RepositoryRelay;
 use crate::rpc::site_links::SiteLinks;
 use crate::rpc::witness::Witness;
@@ -112,12 +113,13 @@ pub struct ClusterInfo {
 impl ClusterInfo {
     /// Spawns a task that publishes the leader and member addresses on a separate watch channel, so
     /// that agent sessions are not woken by other cluster state changes.
-    pub fn follow(cluster: ClusterHandle) -> watch::Receiver<Self> {
+    pub fn follow(cluster: ClusterHandle, peers: PeerSessions) -> watch::Receiver<Self> {
         let (cluster_info_tx, cluster_info) = watch::channel(Self::default());
         tokio::spawn(async move {
             let (mut status, mut states) = (cluster.watch_status(), cluster.watch_throttled());
             loop {
                 let now = *status.borrow_and_update();
+                peers.set_leader(now.leader);
                 let members = addresses(&states.current());
                 let hosts = cluster.state().store::<HostSpec>().len();
                 let window = ReconnectWindow::for_fleet(hosts);
@@ -144,6 +146,7 @@ impl SessionServer {
     /// Accepts and serves sessions until the endpoint closes.
     pub async fn run(self: Arc<Self>, endpoint: Endpoint) {
         let joins = Arc::new(Semaphore::new(CONCURRENT_JOINS_MAX));
+        self.runtime.spawn(forwarding::ping_lost_hosts(self.cluster.clone(), self.peers.clone()));
         while let Some(incoming) = endpoint.accept().await {
             match incoming {
                 IncomingPeer::Session(session) => {
@@ -339,6 +342,9 @@ impl SessionServer {
                         (CallRequest::Propose { .. }, Peer::Member(_)) => &self.raft_runtime,
                         _ => &self.runtime,
                     };
+                    // A forwarded console lasts long, and must not hold up the member's proposals.
+                    let permit =
+                        (!matches!(call.request(), CallRequest::Forward { .. })).then_some(permit);
                     runtime.spawn(async move {
                         let peer = session.peer();
                         if let Err(error) = sessions.dispatch_call(&session, call, &images).await {
@@ -370,6 +376,14 @@ impl SessionServer {
             (CallRequest::Telemetry(TelemetryRequest::Push), Peer::Host(host)) => {
                 let telemetry = &self.metrics.wait().await.telemetry;
                 Box::pin(telemetry.serve_push(session, host, *call)).await
+            }
+            (&CallRequest::Relay { to }, Peer::Host(host)) => {
+                let is_local = forwarding::is_within_site(&self.cluster.state(), host, to);
+                Box::pin(forwarding::relay(&self.peers, *call, to, is_local)).await
+            }
+            (&CallRequest::Forward { host, ref request }, Peer::Member(_)) => {
+                let request = request.clone();
+                Box::pin(forwarding::forward(&self.peers, *call, host, &request)).await
             }
             _ => Box::pin(self.handle_call(session, *call)).await,
         }

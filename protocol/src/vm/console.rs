@@ -13,4 +13,7 @@ pub enum ConsoleKind {
     /// The screen, keyboard and mouse: the RFB protocol (RFC 6143).
     #[strum(to_string = "VNC console")]
     Vnc,
+    /// A TCP port of the guest, to which its host connects.
+    #[strum(to_string = "TCP port {0}")]
+    Port(u16),
 }

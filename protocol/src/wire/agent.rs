@@ -262,9 +262,9 @@ pub enum ToAgent {
 /// Maximum interval between the heartbeats of a host in a small fleet.
 pub const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
-/// A host whose VMs do not depend on the control plane sends one heartbeat in this many intervals,
-/// as long as that keeps them within [`HEARTBEAT_INTERVAL_MAX`].
-pub const IDLE_HEARTBEAT_INTERVALS: u32 = 2;
+/// Interval between the heartbeats of a host in a metered site. Many NAT routers forget a UDP flow
+/// after 30 s.
+pub const METERED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
 
 /// The period over which the hosts spread their attempts to reconnect to a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]

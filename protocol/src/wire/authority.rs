@@ -71,6 +71,7 @@ authority! {
             "Reads the encrypted backups whose key it has, and adds to those of its site. Deletes and replaces none";
         RepositoryKey => Members, "The key of a backup from which one of its VMs is being restored";
         StorageKeys => Members, "The keys of its own disks";
+        Relay => Members, "Encrypted packets to and from a host to which it migrates or replicates a VM";
         UnlockKey => Hosts, "The key that unlocks it, which the other hosts of its site keep";
         ScheduleRuns => Members, "The scheduled runs of VMs that have been on it";
         PrepareMigration | ConfirmMigration | ConsoleHistory | Nvram | SnapshotData | MigrationCache | CacheExtension
@@ -83,6 +84,7 @@ authority! {
         Propose | InstallSnapshot | SnapshotOffset | TransferLeadership | StateDigests | Keys | StoreRootKeys | Trust
             | AuditProgress | AuditBlock | Federation | Upgrade | InjectFault | Maintenance | HostState | Domains | Adopt
             | Volume | Snapshots | Console | ConsoleTail | Screenshot | Guest | GuestAccess | Export | Migration
-            | ProbeMigration | BackupFiles | BackupProgress | CopyProgress | Power | ShutDownHost => Nobody, "Nothing";
+            | ProbeMigration | BackupFiles | BackupProgress | CopyProgress | Power | ShutDownHost | Relayed
+            | Forward => Nobody, "Nothing";
     }
 }

@@ -79,7 +79,7 @@ pub enum CallRequest {
     HostState,
     /// Lists a VM's snapshots on its agent.
     Snapshots { vm: VmId },
-    /// Opens a bidirectional stream to a guest's serial or VNC console. The response is `Console`
+    /// Opens a bidirectional stream to a guest's console or TCP port. The response is `Console`
     /// with the recent output of a serial console, or else `Done`.
     Console { vm: VmId, port: ConsoleKind },
     /// Asks an agent to create, grow or delete a volume.
@@ -209,6 +209,14 @@ pub enum CallRequest {
     StorageKeys,
     /// Asks another host of the site for the key that unlocks the caller. The response is `Keys`.
     UnlockKey,
+    /// Asks a member for a channel to the host `to`, which carries the packets of a session between
+    /// the two hosts. The response is `Done`.
+    Relay { to: HostId },
+    /// Opens the second half of the channel of [`Self::Relay`].
+    Relayed,
+    /// Asks the leader to pass the encoded `request` on to `host`. The rest of the stream belongs to
+    /// that call. The response is `NotConnected` if the leader has no session with the host.
+    Forward { host: HostId, request: Vec<u8> },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -303,6 +311,8 @@ pub enum CallResponse {
     RepositoryObject(Result<u32, StoreError>),
     /// The response to [`CallRequest::RepositoryKey`].
     RepositoryKey(DerivedKey),
+    /// The member has no session with the host for which the request is meant.
+    NotConnected,
 }
 
 /// Result of a command that was forwarded to the leader.

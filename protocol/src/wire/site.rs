@@ -94,6 +94,9 @@ pub struct DesiredSite {
     /// See [`SiteSpec::link_caps`](crate::site::SiteSpec::link_caps).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link_caps: Option<String>,
+    /// See [`SiteSpec::metered`](crate::site::SiteSpec::metered).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_metered: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ups: Option<UpsSettings>,
     /// The credentials with which people on site may use this host's page.

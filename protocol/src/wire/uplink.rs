@@ -18,6 +18,8 @@ pub struct LocalUplink {
     /// The host's system clock.
     pub clock: UtcTime,
     pub members: Vec<MemberUplink>,
+    /// When the site's data quota renews, if it is used up.
+    pub quota_spent_until: Option<UtcTime>,
 }
 
 /// The state of a host's connection to one member.
@@ -35,10 +37,16 @@ pub struct MemberUplink {
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum UplinkState {
+    /// The host has closed its session to a follower, because its uplink is metered.
+    Unused,
     Connecting,
     NameNotResolved,
     NoRoute,
+    ProxyUnreachable,
     NoAnswer,
+    ProxyCredentials,
+    ProxyRefused,
+    CaptivePortal,
     Untrusted,
     WrongClock,
     Refused,
@@ -53,7 +61,9 @@ impl UplinkState {
     /// Says what the host has observed, and what a person can do about it.
     pub fn explanation(self) -> &'static str {
         match self {
-            Self::Connecting => "this host is trying to connect to the control plane",
+            Self::Unused | Self::Connecting => {
+                "this host is trying to connect to the control plane"
+            }
             Self::NameNotResolved => {
                 "this host cannot look up the name of the control plane; check the router, its \
                  internet connection and the DNS server"
@@ -65,6 +75,21 @@ impl UplinkState {
             Self::NoAnswer => {
                 "the control plane does not answer; the router, the internet connection, a \
                  firewall or the control plane itself may be the cause"
+            }
+            Self::ProxyUnreachable => {
+                "this host cannot reach its proxy; check the proxy and its address in this host's \
+                 configuration"
+            }
+            Self::ProxyCredentials => {
+                "the proxy does not accept this host's user name and password; call your administrator"
+            }
+            Self::ProxyRefused => {
+                "the proxy does not allow WebSocket connections to the control plane; call your \
+                 administrator"
+            }
+            Self::CaptivePortal => {
+                "a captive portal answers in place of the control plane; log in to this network \
+                 with a browser, or exempt this host from the portal"
             }
             Self::Untrusted => {
                 "something answers at the control plane's address, but this host does not trust \

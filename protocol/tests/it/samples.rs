@@ -600,6 +600,9 @@ samples!(request: CallRequest {
     })),
     "storage-keys": CallRequest::StorageKeys => CallRequest::StorageKeys,
     "unlock-key": CallRequest::UnlockKey => CallRequest::UnlockKey,
+    "relay": CallRequest::Relay { .. } => CallRequest::Relay { to: host() },
+    "relayed": CallRequest::Relayed => CallRequest::Relayed,
+    "forward": CallRequest::Forward { .. } => CallRequest::Forward { host: host(), request: vec![1] },
     "repository-key": CallRequest::RepositoryKey { .. } =>
         CallRequest::RepositoryKey { repository: values::backup_report().request.repository, scope: KeyScope::Unscoped },
     "shut-down-host": CallRequest::ShutDownHost => CallRequest::ShutDownHost,
@@ -776,6 +779,7 @@ samples!(response: CallResponse {
         os: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }),
+    "not-connected": CallResponse::NotConnected => CallResponse::NotConnected,
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),
     "snapshot-offset": CallResponse::SnapshotOffset { len: _ } => CallResponse::SnapshotOffset { len: 1 << 10 },

@@ -103,7 +103,6 @@ fn agent(url: &str) -> Agent {
     novacron_http::config(&novacron_http::system_roots())
         .http_status_as_error(true)
         .max_redirects(10)
-        .proxy(ureq::Proxy::try_from_env())
         .https_only(url.starts_with("https://"))
         .timeout_connect(Some(IO_TIMEOUT))
         .timeout_per_read(Some(IO_TIMEOUT))

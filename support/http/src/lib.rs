@@ -1,10 +1,17 @@
 //! The settings that all blocking HTTP clients share.
 
+pub mod proxy;
+
 use std::sync::Arc;
 
 use ureq::config::ConfigBuilder;
+use ureq::http::{Request, Response};
+use ureq::middleware::MiddlewareNext;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::typestate::AgentScope;
+use ureq::{Body, RequestExt as _, SendBody};
+
+use crate::proxy::ProxySettings;
 
 /// Reads the system's CA certificates. Skips those that cannot be read.
 pub fn system_roots() -> Vec<Certificate<'static>> {
@@ -13,7 +20,7 @@ pub fn system_roots() -> Vec<Certificate<'static>> {
 }
 
 /// Configures a client that trusts only `roots`, and returns every response whatever its status. It
-/// uses no proxy and follows no redirect, because either could receive its credentials.
+/// uses the process's [proxy], and follows no redirect, whose target would receive its credentials.
 #[allow(deprecated, reason = "all NovaCron programs use ring")]
 pub fn config(roots: &[Certificate<'static>]) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
@@ -25,5 +32,21 @@ pub fn config(roots: &[Certificate<'static>]) -> ConfigBuilder<AgentScope> {
         .http_status_as_error(false)
         .max_redirects(0)
         .proxy(None)
+        .middleware(choose_proxy)
         .user_agent(concat!("novacron/", env!("CARGO_PKG_VERSION")))
+}
+
+/// ureq's own choice ignores the scheme, and the subnets and subdomains in `no_proxy`.
+fn choose_proxy(
+    request: Request<SendBody<'_>>,
+    next: MiddlewareNext<'_>,
+) -> Result<Response<Body>, ureq::Error> {
+    let (host, scheme) = (request.uri().host().unwrap_or_default(), request.uri().scheme_str());
+    match ProxySettings::current().proxy_for(host, scheme == Some("https")) {
+        Some(proxy) => {
+            let config = request.middleware_config().expect("the request comes from an agent");
+            next.handle(config.proxy(Some(proxy.clone())).build())
+        }
+        None => next.handle(request),
+    }
 }

@@ -131,6 +131,17 @@ impl Host {
         Ok(())
     }
 
+    /// Returns the findings of `novacron-agent check`, also if it fails.
+    ///
+    /// # Errors
+    /// If the agent cannot be run.
+    pub fn check(&self, args: &[&str]) -> Result<String> {
+        let config = self.config.to_string_lossy();
+        let args = [&["check", "--config", &config], args].concat();
+        let mut command = self.space.command(&self.binary.to_string_lossy(), &args)?;
+        Ok(String::from_utf8(process::without_our_variables(&mut command).output()?.stdout)?)
+    }
+
     /// Runs `novacron --local` on this host, and returns its output.
     ///
     /// # Errors
@@ -197,6 +208,16 @@ impl Host {
         fs::write(&self.config, format!("metrics_interval_ms = {ms}\n{kept}"))?;
         self.agent.kill()?;
         self.agent.start()
+    }
+
+    /// Sets the agent's proxy, from its next start.
+    ///
+    /// # Errors
+    /// If the configuration file cannot be updated.
+    pub fn set_proxy(&self, url: &str) -> Result<()> {
+        let config = fs::read_to_string(&self.config)?;
+        let others = Vec::from_iter(config.lines().filter(|line| !line.starts_with("proxy =")));
+        Ok(fs::write(&self.config, format!("proxy = '{url}'\n{}\n", others.join("\n")))?)
     }
 
     /// Appends a line to the agent's configuration and restarts the agent.

@@ -102,6 +102,15 @@ impl Member {
         Ok(fs::write(&self.config, fs::read_to_string(&self.config)? + text)?)
     }
 
+    /// Makes the member accept tunnels on port 443 of `subnet`, from its next start.
+    ///
+    /// # Errors
+    /// If the file cannot be updated.
+    pub fn open_web_port(&self, subnet: Subnet) -> Result<()> {
+        let line = format!("tunnel_listen = '{}:443'\n", subnet.member_address(self.number));
+        Ok(fs::write(&self.config, line + &fs::read_to_string(&self.config)?)?)
+    }
+
     pub fn name(&self) -> String {
         member_name(self.number)
     }

@@ -201,10 +201,12 @@ pub fn tail(path: &Path, bytes: u64) -> Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Removes `NOVACRON_*` variables, so that test settings do not configure the programs under test.
+/// Removes `NOVACRON_*` and proxy variables, so that they do not configure the programs under test.
 pub fn without_our_variables(command: &mut Command) -> &mut Command {
+    let is_setting =
+        |key: &str| key.starts_with("NOVACRON_") || key.to_lowercase().ends_with("_proxy");
     let ours = std::env::vars_os().map(|(key, _)| key);
-    for key in ours.filter(|key| key.to_string_lossy().starts_with("NOVACRON_")) {
+    for key in ours.filter(|key| is_setting(&key.to_string_lossy())) {
         command.env_remove(key);
     }
     command

@@ -7,7 +7,7 @@
 
 use std::net::Ipv4Addr;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 
 use super::namespace::NetNamespace;
 use super::network::port;
@@ -67,6 +67,42 @@ impl Shop {
             "type filter hook forward priority 0; policy {policy}; iifname lan oifname lan accept;"
         );
         shell(&self.router, &format!("nft 'table ip router {{ chain uplink {{ {chain} }}; }}'"))
+    }
+
+    /// Runs `script` on the router.
+    ///
+    /// # Errors
+    /// If it fails.
+    pub fn shell(&self, script: &str) -> Result<()> {
+        shell(&self.router, script)
+    }
+
+    /// Makes the router forget a UDP flow after 30 s, and counts the traffic of its uplink.
+    ///
+    /// # Errors
+    /// If `nft` fails.
+    pub fn meter_uplink(&self) -> Result<()> {
+        let chain =
+            "type filter hook forward priority 10; iifname lan oifname lan accept; counter;";
+        self.shell(&format!(
+            "for timer in /proc/sys/net/netfilter/nf_conntrack_udp_timeout*; do echo 30 >$timer; done
+             nft 'table ip meter {{ chain uplink {{ {chain} }}; }}'"
+        ))
+    }
+
+    /// Returns the IP bytes that have crossed the uplink in both directions since [`Self::meter_uplink`].
+    ///
+    /// # Errors
+    /// If `nft` fails.
+    pub fn uplink_bytes(&self) -> Result<u64> {
+        let list = ["netns", "exec", self.router.name(), "nft", "list", "table", "ip", "meter"];
+        let rules = process::run("ip", &list)?;
+        Ok(rules
+            .split_whitespace()
+            .skip_while(|it| *it != "bytes")
+            .nth(1)
+            .context("no counter")?
+            .parse()?)
     }
 
     /// Lets the hosts reach each other, or only the router.

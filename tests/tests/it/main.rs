@@ -23,6 +23,7 @@ mod sites;
 mod states;
 mod storage;
 mod telemetry;
+mod uplinks;
 mod vm_operations;
 mod watchdog;
 

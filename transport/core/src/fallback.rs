@@ -92,6 +92,8 @@ pub struct Fallback {
     /// Whether the session may still switch from UDP to plain TCP to save CPU time. Only sessions
     /// for bulk transfers do so, and they try only once.
     may_open_fast_path: bool,
+    /// Whether the peer has an address to which UDP packets can be sent.
+    has_udp: bool,
     action: Option<FallbackAction>,
 }
 
@@ -103,6 +105,7 @@ impl Default for Fallback {
             has_received: false,
             session_timeout: SESSION_RESPONSE_TIMEOUT,
             may_open_fast_path: false,
+            has_udp: true,
             action: None,
         }
     }
@@ -118,6 +121,14 @@ impl Fallback {
     /// Creates the selector for a session that waits longer for a slow peer before it tries TCP.
     pub fn for_low_priority() -> Self {
         Self { session_timeout: LOW_PRIORITY_RESPONSE_TIMEOUT, ..Self::default() }
+    }
+
+    /// Makes a new session begin in a tunnel. It changes to UDP only if the peer `has_udp`.
+    #[must_use]
+    pub fn starting_in_tunnel(mut self, has_udp: bool) -> Self {
+        (self.has_udp, self.may_open_fast_path) = (has_udp, false);
+        self.open();
+        self
     }
 
     /// Makes a low-priority session as quick to try TCP as any other.
@@ -216,7 +227,7 @@ impl Fallback {
                 self.action = Some(FallbackAction::GoDirect);
             }
             FallbackState::Waiting { until } if until <= now => {
-                if self.unacked_since.is_some() {
+                if self.unacked_since.is_some() || !self.has_udp {
                     self.open();
                 } else {
                     self.state = FallbackState::Direct;
@@ -225,7 +236,7 @@ impl Fallback {
             FallbackState::Tunnelled { probe_at, interval } if probe_at <= now => {
                 let interval = (interval * 2).min(PROBE_MAX);
                 self.state = FallbackState::Tunnelled { probe_at: now + interval, interval };
-                self.action = Some(FallbackAction::Probe);
+                self.action = self.has_udp.then_some(FallbackAction::Probe);
             }
             _ => {}
         }

@@ -26,6 +26,7 @@ pub mod class;
 pub mod fallback;
 pub mod header;
 pub mod hedge;
+pub mod keep_alive;
 pub mod link;
 pub mod outage;
 pub mod pba;

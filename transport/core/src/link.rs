@@ -64,6 +64,33 @@ impl LinkPriority {
     }
 }
 
+/// How the delay between attempts grows during a long outage, in which each attempt may cost money.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OutageBackoff {
+    /// The delay stays short, as between members.
+    #[default]
+    Never,
+    /// A host's link to the leader.
+    Mild,
+    /// The same on a metered uplink.
+    Metered,
+    /// A host's link to a follower, while it reaches the leader.
+    Spare,
+}
+
+impl OutageBackoff {
+    /// Returns the least time from one attempt to the next, once they have failed for `outage`.
+    fn delay(self, outage: Duration) -> Duration {
+        let (part, max_s) = match self {
+            Self::Never => (1, 0),
+            Self::Mild => (30, 30),
+            Self::Metered => (8, 120),
+            Self::Spare => (2, 600),
+        };
+        (outage / part).min(Duration::from_secs(max_s))
+    }
+}
+
 /// State machine that connects to one control-plane member, and reconnects with backoff after a
 /// failure.
 #[derive(Debug, Clone)]
@@ -78,6 +105,9 @@ pub struct ReconnectingLink {
     priority: LinkPriority,
     /// The time before which pacing allows no attempt.
     paced_until: Option<Duration>,
+    outage_backoff: OutageBackoff,
+    /// The time of the first failure that `attempt` counts.
+    failing_since: Duration,
 }
 
 impl ReconnectingLink {
@@ -90,6 +120,15 @@ impl ReconnectingLink {
             window: Duration::ZERO,
             priority: LinkPriority::Leader,
             paced_until: None,
+            outage_backoff: OutageBackoff::Never,
+            failing_since: Duration::ZERO,
+        }
+    }
+
+    /// Sets how retries slow down during an outage. A shorter backoff ends the current wait.
+    pub fn set_outage_backoff(&mut self, backoff: OutageBackoff) {
+        if backoff < std::mem::replace(&mut self.outage_backoff, backoff) {
+            self.handle_other_link_up();
         }
     }
 
@@ -195,7 +234,12 @@ impl ReconnectingLink {
     /// failures do not make retries rarer. The wait is still at least a quarter of the delay, so
     /// that agents do not all reconnect at once.
     fn wait(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
-        let delay = self.backoff.delay(self.attempt, entropy);
+        if self.attempt == 0 {
+            self.failing_since = now;
+        }
+        let slowed = self.outage_backoff.delay(now.saturating_sub(self.failing_since));
+        let slowed = slowed - crate::jitter(slowed / 4, entropy);
+        let delay = self.backoff.delay(self.attempt, entropy).max(slowed);
         let Range { start, end } = self.priority.delays(self.window);
         let paced = start + crate::jitter(end.saturating_sub(start), entropy);
         self.paced_until = (!paced.is_zero()).then_some(now + paced);
@@ -214,6 +258,23 @@ mod tests {
     const NOW: Duration = Duration::from_secs(100);
 
     const WINDOW: Duration = Duration::from_secs(20);
+
+    #[test]
+    fn spare_link_retries_rarely_until_it_is_needed() {
+        let mut link = ReconnectingLink::new(Backoff::LINK);
+        link.set_outage_backoff(OutageBackoff::Spare);
+        link.handle_wanted();
+        let (mut now, mut attempts) = (Duration::ZERO, 0);
+        while now < Duration::from_secs(3_600) {
+            link.handle_timeout(now);
+            attempts += u32::from(link.poll_action() == Some(LinkAction::Dial));
+            link.handle_failed(now, Duration::ZERO, 0);
+            now = link.poll_timeout().unwrap();
+        }
+        assert!((10..30).contains(&attempts), "{attempts}");
+        link.set_outage_backoff(OutageBackoff::Mild);
+        assert_eq!(link.poll_action(), Some(LinkAction::Dial));
+    }
 
     type Event = (&'static str, fn(&mut ReconnectingLink));
 

@@ -48,9 +48,9 @@ const SEND_WINDOW: u64 = 128 << 20;
 /// Maximum ACK delay requested from the peer. It is below QUIC's default of 25 ms, to recover tail
 /// losses sooner.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
-/// Maximum keep-alive interval. It is short enough to keep NAT mappings alive and to suit a peer
-/// with a shorter idle timeout.
-pub(crate) const KEEP_ALIVE_MAX: Duration = Duration::from_millis(2_500);
+/// Interval between searches for a larger path MTU. One search can cost as much as an idle host sends
+/// in ten minutes, which is quinn's default interval.
+const MTU_SEARCH_INTERVAL: Duration = Duration::from_secs(12 * 3_600);
 /// Length of the first destination connection ID of a low-priority session; others have 20 bytes.
 /// The ID is the only field that a server can read before it starts the TLS handshake.
 pub(super) const LOW_PRIORITY_ID_BYTES: usize = 19;
@@ -138,7 +138,7 @@ pub(crate) fn server_config(
     config
 }
 
-/// Returns the configuration for outbound connections. Only the client sends keep-alives.
+/// Returns the configuration for outbound connections.
 pub(crate) fn client_config(dial: &DialConfig) -> quinn::ClientConfig {
     let DialConfig { tls, idle_timeout, purpose } = dial;
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls.clone())
@@ -146,9 +146,7 @@ pub(crate) fn client_config(dial: &DialConfig) -> quinn::ClientConfig {
     let mtu_max = if *purpose == DialPurpose::Bulk { PACKET_BYTES_MAX } else { MTU_MAX };
     let mut transport = transport(*idle_timeout, mtu_max);
     let is_low_priority = *purpose == DialPurpose::LowPriority;
-    let keep_alive_max = if is_low_priority { Duration::MAX } else { KEEP_ALIVE_MAX };
     transport
-        .keep_alive_interval(Some(keep_alive_max.min(*idle_timeout / 4)))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .max_concurrent_bidi_streams(VarInt::from_u32(CALLS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX));
@@ -176,7 +174,7 @@ fn transport(idle_timeout: Duration, mtu_max: u16) -> TransportConfig {
     let mut acks = AckFrequencyConfig::default();
     acks.max_ack_delay(Some(ACK_DELAY_MAX));
     let mut mtu = MtuDiscoveryConfig::default();
-    mtu.upper_bound(mtu_max);
+    mtu.upper_bound(mtu_max).interval(MTU_SEARCH_INTERVAL);
     config
         .max_idle_timeout(Some(idle))
         .initial_rtt(INITIAL_RTT)

@@ -12,6 +12,7 @@ mod transmit;
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -24,6 +25,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::ass::{Ass, SchedulerPolicy};
 use novacron_transport_core::fallback::{Fallback, PacketTransport};
 use novacron_transport_core::hedge::Hedge;
+use novacron_transport_core::keep_alive::KeepAlive;
 use novacron_transport_core::outage::OutageProbe;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
@@ -109,6 +111,7 @@ pub(super) struct ConnectionState {
     /// The TCP tunnel that this connection opened.
     pub(super) tunnel: Option<Arc<Tunnel>>,
     pub(super) silence: OutageProbe,
+    keep_alive: KeepAlive,
     pub(super) delayed_ack: DelayedAck,
     /// Sends the next packet over UDP, to test whether UDP works again.
     pub(super) probing: bool,
@@ -146,9 +149,9 @@ pub(super) struct ConnectionState {
     pub(super) endpoint_events: Vec<EndpointEvent>,
     pub(super) connected: bool,
     is_low_priority: bool,
-    /// Whether this connection's UDP handshake was abandoned because the peer switched to TCP; see
-    /// [`ConnectionShared::handle_tunnelled_from`].
-    is_superseded: bool,
+    /// Whether this connection was dropped without telling the peer, because the peer is silent or has
+    /// restarted its handshake in a tunnel.
+    is_abandoned: bool,
     error: Option<ConnectionError>,
 }
 
@@ -208,7 +211,7 @@ impl ConnectionShared {
         events: impl Iterator<Item = quinn_proto::ConnectionEvent>,
     ) {
         let mut state = self.lock();
-        state.handle_received(transport);
+        state.handle_received(Instant::now(), transport);
         let before = state.quic.stats().udp_rx.bytes;
         for event in events {
             state.handle_event(event);
@@ -333,7 +336,7 @@ impl ConnectionShared {
         let router = self.endpoint.router();
         loop {
             let mut state = self.lock();
-            if state.is_superseded {
+            if state.is_abandoned {
                 return Poll::Ready(TurnOutcome::Drained);
             }
             if let Some(runtime) = state.moving_to.take() {
@@ -344,6 +347,11 @@ impl ConnectionShared {
             }
             register_waker(&mut state.driver, context);
             let now = Instant::now();
+            if state.handle_keep_alive(now) == ControlFlow::Break(()) {
+                drop(state);
+                self.notifiers.notify_closed();
+                return Poll::Ready(TurnOutcome::Drained);
+            }
             if let Some(change) = state.choose_transport(now) {
                 drop(state);
                 // Switch between UDP and TCP before transmitting, so that the next packets use the
@@ -431,9 +439,11 @@ impl DriverTask {
 
 impl Drop for DriverTask {
     fn drop(&mut self) {
-        let tunnel = self.0.lock().tunnel.take();
+        let mut state = self.0.lock();
+        let (tunnel, addr) = (state.tunnel.take(), state.quic.remote_address());
+        drop(state);
         if let Some(tunnel) = tunnel {
-            self.0.endpoint.router().remove_tunnel(tunnel.peer(), &tunnel);
+            self.0.endpoint.router().remove_tunnel(addr, &tunnel);
         }
         self.0.endpoint.forget(&self.0);
     }
@@ -456,6 +466,7 @@ impl ConnectionState {
         connector: Option<TunnelConnector>,
     ) -> Self {
         Self {
+            keep_alive: KeepAlive::default(),
             path: PathCongestion::of(&quic),
             remote: quic.remote_address(),
             fallback: connector.map(|connector| (connector.fallback(), connector)),
@@ -486,7 +497,7 @@ impl ConnectionState {
             endpoint_events: Vec::new(),
             connected: false,
             is_low_priority: false,
-            is_superseded: false,
+            is_abandoned: false,
             error: None,
         }
     }
@@ -556,7 +567,8 @@ impl ConnectionState {
     }
 
     /// Records that packets from the peer arrived over `transport`.
-    pub(super) fn handle_received(&mut self, transport: PacketTransport) {
+    pub(super) fn handle_received(&mut self, now: Instant, transport: PacketTransport) {
+        self.keep_alive.handle_received(self.since(now));
         self.silence.handle_received();
         if let Some((fallback, _)) = &mut self.fallback {
             fallback.handle_received(transport);
@@ -656,6 +668,8 @@ impl ConnectionState {
             sent_bytes: quic.udp_tx.bytes,
             delivered_bytes,
             received_bytes: quic.udp_rx.bytes,
+            ip_bytes: [quic.udp_tx, quic.udp_rx]
+                .map(|it| it.bytes + it.datagrams * transmit::HEADER_BYTES_V4),
             sent_packets: quic.path.sent_packets,
             lost_packets: quic.path.lost_packets,
             congestion_window_bytes: acp.cwnd_bytes(),

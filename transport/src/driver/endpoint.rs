@@ -28,7 +28,8 @@ use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
 use super::fault::{self, FaultInjector};
 use super::router::{PacketRouter, PacketSink as _, may_tunnel};
 use super::socket::{OffloadSocket, RecvBatch};
-use super::tunnel_connector::{DialPurpose, TunnelConnector};
+use super::tunnel::TunnelPipe;
+use super::tunnel_connector::{DialPurpose, IndirectRoute, TunnelConnector};
 use crate::notify::wait_for;
 
 /// Handle to a bound socket and its connections. After the last clone is dropped, no new
@@ -54,6 +55,7 @@ pub(crate) struct Incoming {
 struct EndpointShared {
     state: Mutex<EndpointState>,
     router: PacketRouter,
+    tunnel_limits: tunnel_listener::TunnelLimits,
     backlog: OnceLock<PacketBacklog>,
     /// Wakes tasks that wait to accept a connection, when a client connects or the endpoint closes.
     arrived: Notify,
@@ -105,6 +107,7 @@ impl QuicEndpoint {
         let shared = Arc::new(EndpointShared {
             state: Mutex::new(state),
             router: PacketRouter::new(socket),
+            tunnel_limits: Default::default(),
             backlog: OnceLock::new(),
             arrived: Notify::new(),
             idle: Notify::new(),
@@ -146,10 +149,13 @@ impl QuicEndpoint {
     ///
     /// If UDP is blocked, the connection falls back to a TCP tunnel with the TLS configuration
     /// `tunnel`. With [`DialPurpose::Bulk`], it may also switch to plain TCP to save CPU time.
+    ///
+    /// With a `route`, the connection starts on that route, and stays there if there is no `addr`.
     pub(crate) fn connect(
         &self,
         config: ClientConfig,
-        addr: SocketAddr,
+        addr: Option<SocketAddr>,
+        route: Option<IndirectRoute>,
         name: &str,
         tunnel: rustls::ClientConfig,
         purpose: DialPurpose,
@@ -159,12 +165,14 @@ impl QuicEndpoint {
         if state.closed.is_some() {
             return Err(ConnectError::EndpointStopping);
         }
-        if addr.is_ipv6() && !state.ipv6 {
-            return Err(ConnectError::InvalidRemoteAddress(addr));
-        }
-        let addr = if state.ipv6 { mapped(addr) } else { addr };
+        let addr = match addr {
+            Some(addr) if state.ipv6 => mapped(addr),
+            Some(addr) if addr.is_ipv4() => addr,
+            Some(addr) if route.is_none() => return Err(ConnectError::InvalidRemoteAddress(addr)),
+            _ => shared.router.synthetic_address(),
+        };
         let (handle, quic) = state.quic.connect(Instant::now(), config, addr, name)?;
-        let connector = TunnelConnector::new(addr, tunnel, purpose);
+        let connector = TunnelConnector::new(addr, tunnel, purpose, route);
         let connecting = Connecting(shared.admit(&mut state, handle, quic, Some(connector)));
         drop(state);
         Ok(connecting.with_low_priority(purpose == DialPurpose::LowPriority))
@@ -192,6 +200,11 @@ impl QuicEndpoint {
         let listener = TcpListener::from_std(listener)?;
         tokio::spawn(tunnel_listener::accept(Arc::clone(&self.0.shared), listener, tls));
         Ok(())
+    }
+
+    /// Accepts the connections that arrive through `pipe`, until it ends.
+    pub(crate) fn serve_pipe(&self, pipe: TunnelPipe) {
+        tokio::spawn(tunnel_listener::serve_pipe(Arc::clone(&self.0.shared), pipe));
     }
 
     /// Closes all connections and refuses new ones.
@@ -584,7 +597,7 @@ mod tests {
             purpose: DialPurpose::General,
         };
         let config = config::client_config(&dial);
-        let lost = endpoint.connect(config, addr, "novacron", tls, dial.purpose);
+        let lost = endpoint.connect(config, Some(addr), None, "novacron", tls, dial.purpose);
         let lost = lost.unwrap().established();
         let lost = tokio::time::timeout(Duration::from_secs(20), lost).await.expect("no hang");
         assert_eq!(lost.unwrap_err(), ConnectionError::TimedOut);

@@ -177,7 +177,7 @@ pub(super) fn may_tunnel(side: Side, destination: SocketAddr) -> bool {
     side.is_client() || is_synthetic(destination)
 }
 
-fn is_synthetic(addr: SocketAddr) -> bool {
+pub(super) fn is_synthetic(addr: SocketAddr) -> bool {
     matches!(addr.ip(), IpAddr::V6(ip) if ip.to_bits() >> 64 == SYNTHETIC_PREFIX)
 }
 

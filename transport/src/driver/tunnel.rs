@@ -17,10 +17,12 @@ use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::{Sink, Stream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
+use tokio_util::io::{CopyToBytes, SinkWriter, StreamReader};
 
 use crate::notify::wait_for;
 
@@ -32,7 +34,7 @@ pub(super) const FAST_PATH_PREAMBLE: &[u8; 19] = b"novacron-fasttcp/1\n";
 /// Timeout for the TCP and TLS handshakes.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A tunnel idle for this long is closed. A live session sends keep-alives every few seconds.
+/// A tunnel idle for this long is closed. A live session sends a packet at least twice as often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// `TCP_USER_TIMEOUT` for unacknowledged data. The kernel's default is about 15 minutes.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -42,7 +44,7 @@ pub(crate) const PACKET_BYTES_MAX: u16 = 32_000;
 
 /// Whether a tunnel uses TLS (the fallback for blocked UDP) or plain TCP (the fast path).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TunnelMode {
+pub(crate) enum TunnelMode {
     Tls,
     Plain,
 }
@@ -89,6 +91,27 @@ struct TunnelQueue {
 pub(super) enum TunnelStream {
     Tls(Box<dyn Duplex>),
     Plain(TcpStream),
+}
+
+/// A reliable stream of messages that can carry a session's packets, such as a WebSocket.
+#[derive(derive_more::Debug)]
+#[debug("TunnelPipe({next_hop})")]
+pub struct TunnelPipe {
+    pub(super) stream: Box<dyn Duplex>,
+    pub(super) next_hop: SocketAddr,
+}
+
+impl TunnelPipe {
+    /// Joins the two directions of a connection with `next_hop`. Message boundaries have no meaning.
+    pub fn new(
+        next_hop: SocketAddr,
+        received: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+        sent: impl Sink<Bytes, Error = io::Error> + Send + 'static,
+    ) -> Self {
+        let reader = StreamReader::new(Box::pin(received));
+        let writer = SinkWriter::new(CopyToBytes::new(Box::pin(sent)));
+        Self { stream: Box::new(tokio::io::join(reader, writer)), next_hop }
+    }
 }
 
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -259,7 +282,7 @@ impl TunnelQueue {
 }
 
 /// Configures a TCP socket for low latency and little buffering.
-pub(super) fn configure_socket(stream: &TcpStream, mode: TunnelMode) -> io::Result<()> {
+pub(crate) fn configure_socket(stream: &TcpStream, mode: TunnelMode) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
     // Prefer BBR if available, because it does not treat every loss as congestion.

@@ -2,29 +2,75 @@
 //!
 //! A tunnel that replaces blocked UDP uses TLS to pass firewalls. A tunnel opened for speed (the
 //! fast path) uses plain TCP. That is safe because QUIC already encrypts and authenticates its
-//! packets.
+//! packets. An [`IndirectRoute`] replaces the TCP connection with any other byte stream.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use novacron_transport_core::fallback::Fallback;
+use parking_lot::Mutex;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::ServerName;
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 
-use super::tunnel::{ALPN_TUNNEL, FAST_PATH_PREAMBLE, TunnelMode, TunnelStream, configure_socket};
+use super::router::is_synthetic;
+use super::tunnel::{
+    ALPN_TUNNEL, FAST_PATH_PREAMBLE, TunnelMode, TunnelPipe, TunnelStream, configure_socket,
+};
+
+/// TCP segment size of tunnels across the internet. It fits into IPv6's minimum MTU with room for a
+/// VPN's headers, so a tunnel does not depend on routers that report a smaller MTU.
+pub(crate) const SEGMENT_BYTES: u32 = 1_160;
+
+/// A way to the peer through a web server's port, a proxy or a relay.
+#[derive(derive_more::Debug)]
+#[debug("IndirectRoute")]
+pub(crate) struct IndirectRoute {
+    /// The pipe which has shown that the route works, until the connection takes it.
+    first: Mutex<Option<TunnelPipe>>,
+    reopen: Box<dyn Fn() -> BoxFuture<'static, io::Result<TunnelPipe>> + Send + Sync>,
+}
+
+impl IndirectRoute {
+    /// Calls `open` now, and again whenever the connection needs a new tunnel.
+    pub(crate) async fn open<F, E>(open: impl Fn() -> F + Send + Sync + 'static) -> Result<Self, E>
+    where
+        F: Future<Output = Result<TunnelPipe, E>> + Send + 'static,
+        E: std::fmt::Display,
+    {
+        let first = Mutex::new(Some(Box::pin(open()).await?));
+        let reopen = move || -> BoxFuture<'static, _> {
+            let opened = open();
+            Box::pin(async { opened.await.map_err(|error| io::Error::other(error.to_string())) })
+        };
+        Ok(Self { first, reopen: Box::new(reopen) })
+    }
+
+    /// Returns the address of the proxy, web server or relay of the first pipe.
+    pub(crate) fn next_hop(&self) -> Option<SocketAddr> {
+        self.first.lock().as_ref().map(|pipe| pipe.next_hop)
+    }
+}
+
+/// Opens a TCP connection whose segments have at most `segment_bytes`, in both directions.
+pub(crate) async fn connect_tcp(addr: SocketAddr, segment_bytes: u32) -> io::Result<TcpStream> {
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket2::SockRef::from(&socket).set_tcp_mss(segment_bytes)?;
+    socket.connect(addr).await
+}
 
 /// The kind of traffic that a connection is opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DialPurpose {
     /// An ordinary session with messages and RPCs of any priority.
     General,
-    /// An ordinary session of a host without a lease in a large fleet. It sends fewer keep-alives,
+    /// An ordinary session of a host without a lease in a large fleet. It waits longer for answers,
     /// and a busy peer refuses it before spending CPU time on TLS.
     LowPriority,
     /// Large transfers such as a migration, which may use the TCP fast path.
@@ -37,6 +83,7 @@ pub(super) struct TunnelConnector {
     pub(super) addr: SocketAddr,
     tls: Arc<rustls::ClientConfig>,
     purpose: DialPurpose,
+    route: Option<Arc<IndirectRoute>>,
 }
 
 impl TunnelConnector {
@@ -44,37 +91,51 @@ impl TunnelConnector {
         addr: SocketAddr,
         mut tls: rustls::ClientConfig,
         purpose: DialPurpose,
+        route: Option<IndirectRoute>,
     ) -> Self {
         tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
         // Send no client certificate in the tunnel's TLS handshake. The QUIC session inside already
         // authenticates this node, and the certificate in `tls` may have expired by the time a
         // tunnel is opened.
         tls.client_auth_cert_resolver = Arc::new(NoClientCert);
-        Self { addr, tls: Arc::new(tls), purpose }
+        Self { addr, tls: Arc::new(tls), purpose, route: route.map(Arc::new) }
     }
 
     /// Creates the state machine that decides when the connection switches between UDP and a TCP
     /// tunnel.
     pub(super) fn fallback(&self) -> Fallback {
-        match self.purpose {
+        let fallback = match self.purpose {
             DialPurpose::General => Fallback::default(),
             DialPurpose::LowPriority => Fallback::for_low_priority(),
             DialPurpose::Bulk => Fallback::for_bulk(),
+        };
+        match self.route {
+            Some(_) => fallback.starting_in_tunnel(!is_synthetic(self.addr)),
+            None => fallback,
         }
     }
 
-    /// Opens a TCP connection to the peer. Depending on `mode`, then runs a TLS handshake or sends
-    /// the magic bytes that announce a plain tunnel.
-    pub(super) async fn open(&self, mode: TunnelMode) -> io::Result<TunnelStream> {
-        let mut stream = TcpStream::connect(self.addr).await?;
-        configure_socket(&stream, mode)?;
-        if mode == TunnelMode::Plain {
-            stream.write_all(FAST_PATH_PREAMBLE).await?;
-            return Ok(TunnelStream::Plain(stream));
+    /// Opens a tunnel in `mode`. Also returns the address at the other end of the TCP connection.
+    pub(super) async fn open(&self, mode: TunnelMode) -> io::Result<(TunnelStream, SocketAddr)> {
+        if let Some(route) = &self.route {
+            let first = route.first.lock().take();
+            let pipe = match first {
+                Some(pipe) => pipe,
+                None => (route.reopen)().await?,
+            };
+            return Ok((TunnelStream::Tls(pipe.stream), pipe.next_hop));
         }
+        if mode == TunnelMode::Plain {
+            let mut stream = TcpStream::connect(self.addr).await?;
+            configure_socket(&stream, mode)?;
+            stream.write_all(FAST_PATH_PREAMBLE).await?;
+            return Ok((TunnelStream::Plain(stream), self.addr));
+        }
+        let stream = connect_tcp(self.addr, SEGMENT_BYTES).await?;
+        configure_socket(&stream, mode)?;
         let name = ServerName::IpAddress(self.addr.ip().into());
-        let connector = TlsConnector::from(Arc::clone(&self.tls));
-        Ok(TunnelStream::Tls(Box::new(connector.connect(name, stream).await?)))
+        let stream = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream).await?;
+        Ok((TunnelStream::Tls(Box::new(stream)), self.addr))
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::join_exchange::JoinExchange;
 use super::session_limit::{SessionLimiter, sessions_max};
-use super::{EndpointContext, IncomingPeer, RejectedPeer, hello};
+use super::{EndpointContext, IncomingPeer, LOW_PRIORITY_RESPONSE_TIMEOUT, RejectedPeer, hello};
 use crate::close::CloseReason;
 use crate::driver;
 use crate::driver::config::{CALLS_MAX, HOST_CALLS_MAX, raise_limits};
@@ -145,7 +145,16 @@ impl Acceptor {
                 }
                 let version = self.exchange_hello(&connection, &theirs).await?;
                 let calls_max = match (own, theirs.peer) {
-                    (Peer::Member(_), Peer::Host(_)) => HOST_CALLS_MAX,
+                    (Peer::Member(_), Peer::Host(_)) => {
+                        // The session's idle timeout is too long for a caller to wait for.
+                        connection.quic.set_response_timeout(
+                            match connection.quic.is_low_priority() {
+                                true => LOW_PRIORITY_RESPONSE_TIMEOUT,
+                                false => self.core.options.idle_timeout,
+                            },
+                        );
+                        HOST_CALLS_MAX
+                    }
                     _ => CALLS_MAX,
                 };
                 raise_limits(&connection.quic, calls_max);

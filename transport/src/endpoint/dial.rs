@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use super::accept::peer_certificate;
 use super::{ConnectError, EndpointContext};
 use crate::close::CloseReason;
-use crate::driver::DialPurpose;
 use crate::driver::config::{self, DialConfig};
+use crate::driver::{DialPurpose, IndirectRoute};
 use crate::pki::certificate::CertificateError;
 use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
 use crate::session::connection::PeerConnection;
@@ -40,17 +40,64 @@ pub(super) async fn is_near(addr: SocketAddr) -> bool {
 /// trips plus CPU scheduling delay.
 const NEAR_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Connects to `addr` and negotiates a session, within the connect timeout.
+/// Where a connection attempt goes.
+#[derive(Debug)]
+pub(crate) struct DialTarget {
+    /// The peer's address for UDP. With a `route`, the connection changes to it if it works.
+    addr: Option<SocketAddr>,
+    route: Option<IndirectRoute>,
+    /// The address that errors name.
+    pub(crate) shown: SocketAddr,
+}
+
+impl DialTarget {
+    pub(crate) fn direct(addr: SocketAddr) -> Self {
+        Self { addr: Some(addr), route: None, shown: addr }
+    }
+
+    pub(crate) fn indirect(route: IndirectRoute, addr: Option<SocketAddr>) -> Self {
+        let shown = addr.or(route.next_hop()).expect("a new route has its first pipe");
+        Self { addr, route: Some(route), shown }
+    }
+}
+
+/// The timers of a session.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SessionTimers {
+    /// QUIC's idle timeout, which limits the keep-alive interval for good.
+    idle: Duration,
+    response: Duration,
+}
+
+impl SessionTimers {
+    /// For a session that ends `timeout` after its last packet.
+    pub(crate) fn fixed(timeout: Duration) -> Self {
+        Self { idle: timeout, response: timeout }
+    }
+
+    /// For a session that may be quiet for long, and ends if a packet is unanswered for `response`.
+    pub(crate) fn quiet(response: Duration) -> Self {
+        Self { idle: QUIET_IDLE_TIMEOUT, response }
+    }
+}
+
+/// QUIC's idle timeout of the sessions between hosts and members.
+pub(super) const QUIET_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The usual keep-alive interval. It suits a peer with a shorter idle timeout too.
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(2_500);
+
+/// Connects to `target` and negotiates a session, within the connect timeout.
 pub(super) async fn session(
     core: &EndpointContext,
-    addr: SocketAddr,
+    target: DialTarget,
     expected: ExpectedServer,
     purpose: DialPurpose,
-    idle_timeout: Duration,
+    timers: SessionTimers,
 ) -> Result<Session, ConnectError> {
-    let deadline = core.options.connect_timeout;
-    let attempt =
-        tokio::time::timeout(deadline, attempt(core, addr, expected, purpose, idle_timeout));
+    // A relay doubles the round-trip time.
+    let hops = if target.route.is_some() { 2 } else { 1 };
+    let (addr, deadline) = (target.shown, core.options.connect_timeout * hops);
+    let attempt = tokio::time::timeout(deadline, attempt(core, target, expected, purpose, timers));
     attempt.await.unwrap_or_else(|_| {
         Err(ConnectError::Unreachable { addr, detail: format!("no response within {deadline:?}") })
     })
@@ -58,16 +105,18 @@ pub(super) async fn session(
 
 async fn attempt(
     core: &EndpointContext,
-    addr: SocketAddr,
+    target: DialTarget,
     expected: ExpectedServer,
     purpose: DialPurpose,
-    idle_timeout: Duration,
+    timers: SessionTimers,
 ) -> Result<Session, ConnectError> {
-    let own = core.identity.current();
+    let (own, addr) = (core.identity.current(), target.shown);
     let check = ServerVerifier::new(expected);
     let tls = tls::session_client(&own, Arc::clone(&check));
-    let dial = DialConfig { tls, idle_timeout, purpose };
-    let quic = connect(&core.quic, dial, addr, &check).await?;
+    let dial = DialConfig { tls, idle_timeout: timers.idle, purpose };
+    let quic = connect(&core.quic, dial, target, &check).await?;
+    quic.set_keep_alive(KEEP_ALIVE.min(timers.response / 4));
+    quic.set_response_timeout(timers.response);
     let connection = PeerConnection::new(quic, Arc::clone(&core.closing));
     let theirs = peer_certificate(&connection.quic).ok_or_else(|| ConnectError::Untrusted {
         addr,
@@ -100,11 +149,11 @@ async fn attempt(
 pub(crate) async fn connect(
     endpoint: &driver::QuicEndpoint,
     dial: DialConfig,
-    addr: SocketAddr,
+    DialTarget { addr: udp, route, shown: addr }: DialTarget,
     check: &ServerVerifier,
 ) -> Result<driver::QuicConnection, ConnectError> {
     let connecting = endpoint
-        .connect(config::client_config(&dial), addr, SERVER_NAME, dial.tls, dial.purpose)
+        .connect(config::client_config(&dial), udp, route, SERVER_NAME, dial.tls, dial.purpose)
         .map_err(|error| ConnectError::Unreachable { addr, detail: error.to_string() })?;
     let connection = connecting.established().await.map_err(|error| match check.problem() {
         Some(CertificateError::WrongPeer { found: Peer::Member(found), .. }) => {
@@ -113,6 +162,7 @@ pub(crate) async fn connect(
         Some(problem) => ConnectError::Untrusted { addr, detail: problem.to_string() },
         None => ConnectError::Unreachable { addr, detail: error.to_string() },
     })?;
+    connection.set_keep_alive(KEEP_ALIVE);
     config::raise_limits(&connection, config::CALLS_MAX);
     Ok(connection)
 }

@@ -23,6 +23,9 @@ pub enum JoinError {
     /// The member did not respond. Retry, possibly with another member.
     #[error("cannot reach {addr}: {detail}")]
     Unreachable { addr: SocketAddr, detail: String },
+    /// The member does not answer directly, and a proxy or a captive portal is in the way.
+    #[error(transparent)]
+    Blocked(crate::web::WebError),
     /// The server does not belong to the token's cluster. Do not retry.
     #[error("{addr} does not belong to the token's cluster: {detail}")]
     WrongCluster { addr: SocketAddr, detail: String },

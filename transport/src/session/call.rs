@@ -105,8 +105,14 @@ impl IncomingCall {
     /// As for [`Self::respond`].
     pub async fn open_channel(mut self, response: &CallResponse) -> Result<Channel, SessionError> {
         self.write_response(response).await?;
-        let writer = ChannelWriter::new(self.stream, self.connection);
-        Ok(Channel::new(ChannelReader::new(self.body), writer))
+        Ok(self.into_channel())
+    }
+
+    pub(super) fn into_channel(self) -> Channel {
+        Channel::new(
+            ChannelReader::new(self.body),
+            ChannelWriter::new(self.stream, self.connection),
+        )
     }
 
     /// Writes the response and leaves the stream open.

@@ -6,11 +6,13 @@
 //! Each side must call [`ChannelWriter::finish`] when it has written all its data. Dropping the
 //! writer earlier aborts the channel, and the peer gets an error.
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::{sink, stream};
 
-use crate::driver::{SendStream, WriteError};
+use crate::driver::{SendStream, TunnelPipe, WriteError};
 use crate::session::SessionError;
 use crate::session::body::Body;
 use crate::session::connection::PeerConnection;
@@ -42,6 +44,19 @@ impl Channel {
     pub fn split(self) -> (ChannelReader, ChannelWriter) {
         (self.reader, self.writer)
     }
+
+    /// Uses the channel for the packets of another session.
+    pub fn into_pipe(self) -> TunnelPipe {
+        let next_hop = self.writer.connection.quic.remote_address();
+        let received = stream::try_unfold(self.reader, |mut reader| async {
+            let chunk = reader.chunk().await.map_err(io::Error::other)?;
+            Ok(chunk.map(|chunk| (chunk, reader)))
+        });
+        let sent = sink::unfold(self.writer, |mut writer, chunk| async {
+            writer.write(chunk).await.map(|()| writer).map_err(io::Error::other)
+        });
+        TunnelPipe::new(next_hop, received, sent)
+    }
 }
 
 impl ChannelReader {
@@ -56,6 +71,15 @@ impl ChannelReader {
     /// [`SessionError`] if the peer aborted the channel or the session ended.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, SessionError> {
         self.0.next_chunk().await
+    }
+
+    /// Passes all bytes on to `writer`, and finishes it.
+    pub(super) async fn copy_to(mut self, mut writer: ChannelWriter) -> Result<(), SessionError> {
+        while let Some(chunk) = self.chunk().await? {
+            writer.write(chunk).await?;
+        }
+        writer.finish();
+        Ok(())
     }
 }
 

@@ -63,10 +63,10 @@ async fn every_member_of_the_set_gets_a_session() {
 #[test]
 fn only_hosts_without_a_lease_send_fewer_heartbeats_in_a_large_fleet() {
     for (hosts, holds_lease, seconds, expected) in
-        [(3, false, 1, 2), (3, false, 2, 1), (5_000, false, 1, 5), (5_000, true, 1, 1)]
+        [(3, false, 1, 3), (3, false, 2, 1), (5_000, false, 1, 5), (5_000, true, 1, 3)]
     {
         let window = ReconnectWindow::for_fleet(hosts);
-        let pacing = ReconnectPacing { window, holds_lease, leader: None };
+        let pacing = ReconnectPacing { window, holds_lease, ..ReconnectPacing::default() };
         let interval = std::time::Duration::from_secs(seconds);
         assert_eq!(pacing.intervals_per_heartbeat(interval), expected);
     }
@@ -210,7 +210,7 @@ mod long {
         let is_admitted = async |number, holds_lease| {
             let (links, mut events) = Links::new(endpoint(cluster.host(number)));
             let window = ReconnectWindow::for_fleet(5_000);
-            links.set_pacing(ReconnectPacing { window, holds_lease, leader: None });
+            links.set_pacing(ReconnectPacing { window, holds_lease, ..ReconnectPacing::default() });
             links.set_members(&[(MemberId(1), addr.into())]);
             matches!(soon(events.recv()).await, Some(LinkEvent::Up(..)))
         };

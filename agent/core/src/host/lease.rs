@@ -7,6 +7,7 @@ use std::time::Duration;
 use novacron_protocol::power::BmcAccess;
 use novacron_protocol::site::register::{Ownership, TakeoverCause, VoterId};
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, OnDisconnect, StopMode, TargetState};
+use novacron_protocol::wire::agent::METERED_HEARTBEAT_INTERVAL;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::wire::site::{EventNumber, SiteEventKind, SiteMessage, SiteReport};
 use novacron_protocol::{Generation, HostId, Timestamp, VmId};
@@ -190,6 +191,20 @@ impl HostReconciler {
         let mut vms = self.vms.values().map(|entry| entry.reconciler.desired());
         !self.desired.standby.is_empty()
             || vms.any(|vm| vm.spec.needs_lease() || vm.spec.on_disconnect != OnDisconnect::Keep)
+    }
+
+    /// Whether the site is metered, and no VM would stop because of the rare heartbeats there.
+    pub fn saves_traffic(&self) -> bool {
+        let mut policies =
+            self.vms.values().map(|entry| entry.reconciler.desired().spec.on_disconnect);
+        let stops_soon = |policy| matches!(policy, OnDisconnect::StopAfter(delay) if Duration::from(delay) < 4 * METERED_HEARTBEAT_INTERVAL);
+        self.desired.site.as_ref().is_some_and(|site| site.is_metered) && !policies.any(stops_soon)
+    }
+
+    /// Sets the time from one heartbeat to the next. The witness counts as gone if it has not
+    /// answered shortly after that.
+    pub fn set_heartbeat_period(&mut self, period: Duration) {
+        self.site.set_heartbeat_period(period);
     }
 
     /// Lets the site make the decisions that are due.

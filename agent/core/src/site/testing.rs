@@ -28,6 +28,7 @@ pub(crate) fn empty_site() -> DesiredSite {
         timers: FailoverTimers::default(),
         time_zone: "UTC".to_owned(),
         link_caps: None,
+        is_metered: false,
         ups: None,
         witness: 0,
         is_voter: true,

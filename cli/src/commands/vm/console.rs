@@ -148,7 +148,7 @@ fn end(vm: &VmView, reason: Option<String>) -> CliResult {
 
 /// Relays bytes between the local terminal or VNC viewer and the WebSocket until either closes.
 /// Returns the close reason if the server closed first.
-fn splice(
+pub(super) fn splice(
     mut local: impl Read + AsFd,
     output: &mut impl Write,
     socket: &mut ConsoleSocket,

@@ -1,10 +1,8 @@
-//! `novacron vm ssh`, `vm exec` and `vm copy`: work inside a guest.
+//! `novacron vm exec` and `vm copy`: work inside a guest.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read as _, Write};
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,7 +11,6 @@ use novacron_api::vm::VmView;
 use novacron_atomic_file::{AtomicFile, Fsync};
 use novacron_client::{ApiRequest, Client, JsonResponse, encode};
 use novacron_protocol::limits::GUEST_CHUNK_BYTES_MAX;
-use novacron_protocol::vm::VmStatus;
 use novacron_protocol::vm::guest_access::{GuestBytes, GuestCommand, GuestFileChunk, GuestProcess};
 use novacron_protocol::{ByteCount, Millis};
 use serde_json::json;
@@ -29,16 +26,6 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const CHUNK_BYTES: u64 = GUEST_CHUNK_BYTES_MAX as u64;
 /// Path separators of Unix and Windows guests.
 const SEPARATORS: [char; 2] = ['/', '\\'];
-
-#[derive(Debug, Args)]
-pub(crate) struct SshArgs {
-    /// Name or ID of the VM, optionally with a login name
-    #[arg(value_name = "[USER@]VM")]
-    vm: String,
-    /// Options and command to pass to ssh
-    #[arg(last = true)]
-    args: Vec<String>,
-}
 
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
@@ -61,28 +48,6 @@ pub(crate) struct CopyArgs {
     source: String,
     /// Local path or VM:PATH; a directory in a VM must end with a slash
     destination: String,
-}
-
-pub(super) fn ssh(invocation: &Invocation, args: &SshArgs) -> CliResult {
-    let (user, vm) = args.vm.rsplit_once('@').unwrap_or(("", &args.vm));
-    let vm = resolve::find::<VmView>(invocation.client()?, vm)?.view;
-    let failure =
-        |why: &str| CliError::new(format!("cannot connect to VM {}: {why}", vm.meta.name));
-    if !matches!(vm.state, VmStatus::Running | VmStatus::Unknown) {
-        return Err(failure(&format!("it is {}", vm.state)));
-    }
-    let Some(address) = vm.addresses.first() else {
-        return Err(failure("its IP address is unknown")
-            .hint("wait until it has booted, or install qemu-guest-agent in it"));
-    };
-    let mut ssh = Command::new("ssh");
-    // Tie the host key to the VM, because a guest can claim the address of another machine.
-    ssh.arg(format!("-oHostKeyAlias=novacron-{}", vm.meta.id));
-    if !user.is_empty() {
-        ssh.args(["-l", user]);
-    }
-    let error = ssh.arg(address.to_string()).args(&args.args).exec();
-    Err(failure(&format!("cannot run ssh: {error}")))
 }
 
 pub(super) fn exec(invocation: &Invocation, args: &ExecArgs) -> CliResult {

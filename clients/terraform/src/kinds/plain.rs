@@ -126,6 +126,7 @@ pub const SITE: Kind = Kind {
         defaulted("maintenance_windows", List(&Text), "[]")
             .note("Local periods for automatic rebalancing, each as `HH:MM-HH:MM`."),
         optional("link_caps", Text),
+        defaulted("metered", Bool, "false"),
         defaulted("encryption", Text, r#""off""#),
         optional("failover", Section(FAILOVER)),
     ],

@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::wire::agent::ReconnectWindow;
+use novacron_protocol::wire::agent::{METERED_HEARTBEAT_INTERVAL, ReconnectWindow};
 
 use crate::resources::host::Host;
+
+/// Additional time for a host in a metered site, which covers a lost heartbeat and a reconnection.
+const METERED_SLACK: Duration = METERED_HEARTBEAT_INTERVAL.saturating_mul(2);
 
 /// Tracks the last message from each host. `now` is monotonic time.
 #[derive(Debug, Clone, Default)]
@@ -20,7 +23,9 @@ pub(crate) struct HostLiveness {
     timeout: Duration,
     /// Monotonic time at which this member became the Raft leader.
     since: Duration,
+    /// The time of each host's last message, plus [`METERED_SLACK`] for those in `metered`.
     seen_at: BTreeMap<HostId, Duration>,
+    metered: BTreeSet<HostId>,
     /// The hosts that are recorded as connected, by the time of their last message, if any.
     connected: BTreeSet<(Option<Duration>, HostId)>,
     /// The hosts that are not recorded as connected, but may have sent a message recently.
@@ -40,6 +45,9 @@ impl HostLiveness {
     }
 
     pub(crate) fn handle_contact(&mut self, now: Duration, host: HostId) {
+        let now = if self.metered.contains(&host) { now + METERED_SLACK } else { now };
+        // A host whose site is no longer metered may not know that yet.
+        let now = self.seen_at.get(&host).map_or(now, |before| now.max(*before));
         let before = self.seen_at.insert(host, now);
         match self.connected.remove(&(before, host)) {
             true => self.connected.insert((Some(now), host)),
@@ -50,9 +58,18 @@ impl HostLiveness {
     /// Takes note of a changed record of a host. `None` means that the host does not exist.
     pub(crate) fn handle_host(&mut self, id: HostId, host: Option<&Host>) {
         let entry = (self.seen_at.get(&id).copied(), id);
+        let is_metered =
+            host.and_then(|it| it.status.site.as_ref()).is_some_and(|site| site.is_metered);
+        let has_become_metered = is_metered && self.metered.insert(id);
+        if !is_metered {
+            self.metered.remove(&id);
+        }
         if host.is_some_and(Host::is_connected) {
             self.connected.insert(entry);
             self.returning.remove(&id);
+            if has_become_metered {
+                self.handle_contact(entry.0.unwrap_or(self.since), id);
+            }
             return;
         }
         self.connected.remove(&entry);

@@ -42,6 +42,18 @@ impl State {
             CallRequest::AutoConvergeAllowed { vm } | CallRequest::Evacuate { vm } => {
                 self.check_vms(host, [*vm])
             }
+            CallRequest::Relay { to } => {
+                let mut vms = self.vms_on(host.meta.id);
+                let is_paired = vms.any(|vm| {
+                    vm.hosts()
+                        .chain(vm.status.replicas.iter().map(|it| it.host))
+                        .any(|it| it == *to)
+                });
+                match is_paired {
+                    true => Ok(()),
+                    false => Err(conflict!("the host sends no VM to host {to}")),
+                }
+            }
             CallRequest::RecordBackup(report) => {
                 let (id, backup) = (host.meta.id, &report.request);
                 // The host may have changed its site since it got the job.

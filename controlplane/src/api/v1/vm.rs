@@ -57,7 +57,8 @@ pub(super) fn group() -> RouteGroup {
     let pauses = routes![action::pause, action::resume];
     let snapshots = routes![snapshot::take, snapshot::revert, snapshot::delete];
     let conditional = changes.into_iter().chain(power).chain(pauses).chain(snapshots);
-    let consoles = routes![console::tail, console::serial, console::vnc, console::screenshot];
+    let consoles =
+        routes![console::tail, console::serial, console::vnc, console::tcp, console::screenshot];
     crud::group::<VmSpec>()
         .with(routes![list, create, search::search])
         .with([crud::get::<VmSpec>()])

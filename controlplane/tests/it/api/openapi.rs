@@ -133,7 +133,7 @@ mod integrations {
                 .args(["--suppress-health-check=all", "--continue-on-failure", "--no-shrink"])
                 .args(["--generation-with-security-parameters=false", "--request-timeout=120"])
                 // schemathesis cannot open WebSockets.
-                .arg("--exclude-path-regex=/(serial|vnc)$")
+                .arg("--exclude-path-regex=/(serial|vnc|tcp)$")
                 .args(selection);
             run(dir.path(), &mut command);
         };

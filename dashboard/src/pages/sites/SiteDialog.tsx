@@ -104,6 +104,11 @@ export function SiteDialog({ old, onClose }: { old?: Site; onClose: () => void }
         hint="Such as mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s"
         {...spec.text("link_caps")}
       />
+      <CheckboxField
+        label="Metered uplink"
+        hint="Hosts send as little as possible, and take up to a minute to notice an outage"
+        {...spec.field<boolean>("metered", false)}
+      />
       <SelectField
         label="Encryption"
         options={[

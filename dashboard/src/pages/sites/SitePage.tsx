@@ -40,6 +40,7 @@ function Settings({ spec, labels }: Site) {
           ["Time zone", spec.time_zone],
           ["Maintenance windows", spec.maintenance_windows?.join(", ") || "Any time"],
           ["Bandwidth caps", spec.link_caps],
+          ["Uplink", spec.metered ? "Metered" : "Not metered"],
           ["Encryption", spec.encryption ?? "off"],
           ["Lease", formatDuration(spec.failover?.lease_ms)],
           ["Startup grace", formatDuration(spec.failover?.startup_grace_ms)],

@@ -180,6 +180,12 @@ pub const ALL: &[CatalogEntry] = &[
         0,
         "Outgoing packets dropped at a VM NIC",
     ),
+    entry(
+        "novacron_link_quota_used_ratio",
+        &[],
+        3,
+        "Part of the site's monthly quota that is used up",
+    ),
     entry("novacron_link_rtt_seconds", &["member"], 4, "Smoothed round-trip time to a member"),
     entry(
         "novacron_link_predicted_bytes_per_second",

@@ -20,12 +20,14 @@ use novacron_protocol::{Bitrate, ByteCount, HostId, Timestamp};
 
 use super::caps::BandwidthCaps;
 use super::division::divide;
-use super::quota::QuotaMeter;
+use super::quota::{QuotaMeter, RemainingQuota};
 
 #[cfg(test)]
 mod tests;
 
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The leader keeps an equal share free for a host that reports this rarely.
+const METERED_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 const GRANT_LIFETIME: Duration = Duration::from_secs(10);
 const RESERVE_AFTER: Duration = Duration::from_secs(12);
 const EQUAL_SHARE_AFTER: Duration = Duration::from_secs(25);
@@ -130,6 +132,7 @@ pub struct HostShare {
     grant: Option<(Duration, [u32; 2])>,
     report_at: Duration,
     was_busy: bool,
+    is_metered: bool,
 }
 
 /// The part of a [`HostShare`] that survives a restart.
@@ -166,6 +169,26 @@ impl HostShare {
         self.saved.other_hosts = grant.hosts.saturating_sub(1);
         self.saved.known.raise_to(grant.usage);
         self.saved.assumed = self.saved.known.clone();
+    }
+
+    /// Sets whether an idle host saves on its reports.
+    pub fn set_metered(&mut self, is_metered: bool) {
+        if std::mem::replace(&mut self.is_metered, is_metered) != is_metered {
+            self.report_at = Duration::ZERO;
+        }
+    }
+
+    /// Returns the tighter of the site's quotas, or `None` if it has none.
+    pub fn remaining_quota(&self, caps: &BandwidthCaps, at: Timestamp) -> Option<RemainingQuota> {
+        self.saved.assumed.allowance(caps, at)
+    }
+
+    /// Returns the used part of the site's monthly quota, or `None` if it has none.
+    pub fn monthly_quota_used(&self, caps: &BandwidthCaps, at: Timestamp) -> Option<f64> {
+        let quota = caps.per_month()?;
+        let ([_, month], (start, _)) =
+            (self.saved.assumed.usage(), caps.local(at).month(quota.first_day));
+        Some(month.used_since(start).0 as f64 / quota.bytes.0.max(1) as f64)
     }
 
     /// Returns the number of hosts in the site, which is 1 before the first grant.
@@ -206,7 +229,8 @@ impl HostShare {
         let is_busy = wanted_ppm.iter().any(|it| u64::from(*it) > WHOLE / self.hosts() / 32);
         let was_busy = std::mem::replace(&mut self.was_busy, is_busy);
         (is_busy || was_busy || now >= self.report_at).then(|| {
-            self.report_at = now + IDLE_REPORT_INTERVAL;
+            self.report_at =
+                now + if self.is_metered { METERED_REPORT_INTERVAL } else { IDLE_REPORT_INTERVAL };
             LinkDemand { wanted_ppm, usage: self.saved.own.usage() }
         })
     }

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use novacron_protocol::Bitrate;
@@ -170,13 +170,31 @@ impl QuicConnection {
         self.shared().with(|state| state.set_rate_max(Instant::now(), rate));
     }
 
-    pub(crate) fn ping_urgently(&self) {
+    /// Pings the peer whenever it has been quiet for `interval`.
+    pub(crate) fn set_keep_alive(&self, interval: Duration) {
+        self.shared().with(|state| state.keep_alive.interval = Some(interval));
+    }
+
+    /// Ends the connection once the peer has left a packet unanswered for `timeout`.
+    pub(crate) fn set_response_timeout(&self, timeout: Duration) {
+        self.shared().with(|state| state.keep_alive.timeout = Some(timeout));
+    }
+
+    pub(crate) fn ping(&self) {
+        self.shared().with(|state| state.quic.ping());
+    }
+
+    pub(crate) fn is_low_priority(&self) -> bool {
+        self.shared().lock().is_low_priority
+    }
+
+    /// Ends the slower loss recovery of a low-priority connection.
+    pub(crate) fn raise_priority(&self) {
         self.shared().with(|state| {
             state.is_low_priority = false;
             if let Some((fallback, _)) = &mut state.fallback {
                 fallback.raise_priority();
             }
-            state.quic.ping();
         });
     }
 

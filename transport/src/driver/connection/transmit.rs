@@ -3,13 +3,16 @@
 use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::task::Context;
 use std::time::Instant;
 
 use novacron_protocol::Bitrate;
 use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::acp::Acp;
+use novacron_transport_core::keep_alive::KeepAliveAction;
 use novacron_transport_core::outage::OutageProbe;
+use quinn::ConnectionError;
 use quinn_proto::{FrameStats, Transmit};
 
 use super::ConnectionState;
@@ -22,7 +25,7 @@ const OVERHEAD_BYTES_MAX: u64 = 42;
 /// Bytes reserved in each batch of packets for frames other than stream data, such as an ACK.
 const PIGGYBACK_BYTES: u64 = 80;
 /// Size of a packet's IP and UDP headers.
-const HEADER_BYTES_V4: u64 = 28;
+pub(super) const HEADER_BYTES_V4: u64 = 28;
 const HEADER_BYTES_V6: u64 = 48;
 
 thread_local! {
@@ -64,6 +67,20 @@ impl ConnectionState {
         is_due
     }
 
+    /// Queues a ping if one is due. Breaks after ending a connection whose peer does not respond.
+    pub(super) fn handle_keep_alive(&mut self, now: Instant) -> ControlFlow<()> {
+        let since = self.since(now);
+        match self.keep_alive.handle_timeout(since).filter(|_| self.error().is_none()) {
+            Some(KeepAliveAction::Ping) => self.quic.ping(),
+            Some(KeepAliveAction::Abandon) => {
+                self.end(ConnectionError::TimedOut);
+                return ControlFlow::Break(());
+            }
+            None => {}
+        }
+        ControlFlow::Continue(())
+    }
+
     /// Returns the earliest timer of the connection.
     pub(crate) fn next_timeout(&mut self) -> Option<Instant> {
         let own = [self.ass.poll_timeout(), self.hedge.poll_timeout(), self.silence.poll_timeout()];
@@ -89,7 +106,9 @@ impl ConnectionState {
         let may_wait = self.is_low_priority && self.connected && !is_over;
         let earliest = self.silence.poll_timeout().filter(|_| may_wait).unwrap_or_default();
         let quic_timer = self.quic.poll_timeout().map(|due| due.max(self.epoch + earliest));
-        [quic_timer, fallback_timer].into_iter().flatten().min()
+        let keep_alive =
+            self.keep_alive.poll_timeout().filter(|_| !is_over).map(|at| self.epoch + at);
+        [quic_timer, fallback_timer, keep_alive].into_iter().flatten().min()
     }
 
     /// Sends up to `bursts_max` batches of packets, as far as congestion control allows.
@@ -252,6 +271,7 @@ impl ConnectionState {
             self.path.sent(now, bytes);
             let since = self.since(now);
             self.silence.handle_ack_eliciting_sent(since, self.quic.rtt());
+            self.keep_alive.handle_ack_eliciting_sent(since);
             if let Some((fallback, _)) = &mut self.fallback {
                 fallback.handle_ack_eliciting_sent(since);
             }

@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 use super::EndpointShared;
 use crate::driver::connection::ConnectionOwner as _;
 use crate::driver::tunnel::{
-    ALPN_TUNNEL, FAST_PATH_PREAMBLE, OPEN_TIMEOUT, Tunnel, TunnelMode, TunnelStream,
+    ALPN_TUNNEL, FAST_PATH_PREAMBLE, OPEN_TIMEOUT, Tunnel, TunnelMode, TunnelPipe, TunnelStream,
     configure_socket,
 };
 
@@ -42,6 +42,33 @@ struct TunnelSlot {
     counts: TunnelCounts,
     network: IpAddr,
     _permit: OwnedSemaphorePermit,
+}
+
+/// The limits on an endpoint's accepted tunnels.
+#[derive(Debug)]
+pub(super) struct TunnelLimits {
+    permits: Arc<Semaphore>,
+    counts: TunnelCounts,
+}
+
+impl Default for TunnelLimits {
+    fn default() -> Self {
+        Self { permits: Arc::new(Semaphore::new(TUNNELS_MAX)), counts: TunnelCounts::default() }
+    }
+}
+
+/// Serves a tunnel that arrived by other means than the listener, unless there are too many.
+pub(super) async fn serve_pipe(endpoint: Arc<EndpointShared>, pipe: TunnelPipe) {
+    let (TunnelLimits { permits, counts }, from) = (&endpoint.tunnel_limits, pipe.next_hop);
+    let permit = Arc::clone(permits).try_acquire_owned().ok();
+    let Some(_slot) = permit.and_then(|permit| counts.admit(from, permit)) else {
+        return tracing::debug!(%from, "rejected tunnel: too many are open");
+    };
+    if let Err(error) =
+        carry(&endpoint, TunnelMode::Tls, TunnelStream::Tls(pipe.stream), from).await
+    {
+        tracing::debug!(%from, "tunnel closed: {error}");
+    }
 }
 
 impl TunnelCounts {
@@ -89,10 +116,10 @@ pub(super) async fn accept(
 ) {
     tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(tls));
-    let (permits, counts) = (Arc::new(Semaphore::new(TUNNELS_MAX)), TunnelCounts::default());
+    let TunnelLimits { permits, counts } = &endpoint.tunnel_limits;
     loop {
         let next = async {
-            let permit = Arc::clone(&permits).acquire_owned().await.expect("never closed");
+            let permit = Arc::clone(permits).acquire_owned().await.expect("never closed");
             listener.accept().await.map(|(stream, from)| (permit, stream, from))
         };
         let accepted = tokio::select! {
@@ -130,6 +157,16 @@ async fn serve(
     let (mode, stream) = tokio::time::timeout(OPEN_TIMEOUT, handshake(acceptor, stream))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    carry(endpoint, mode, stream, from).await
+}
+
+/// Passes packets between `stream` and the endpoint until either ends.
+async fn carry(
+    endpoint: &EndpointShared,
+    mode: TunnelMode,
+    stream: TunnelStream,
+    from: SocketAddr,
+) -> io::Result<()> {
     let addr = endpoint.router.synthetic_address();
     let tunnel = Arc::new(Tunnel::new(from, mode));
     endpoint.router.add_tunnel(addr, Arc::clone(&tunnel));

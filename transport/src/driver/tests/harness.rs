@@ -195,7 +195,7 @@ impl Harness {
             config::client_config(&DialConfig { tls: tls.clone(), idle_timeout: IDLE, purpose });
         let dialled = dialling.endpoint.connect(now, config, SERVER_ADDR, "novacron");
         let (handle, connection) = dialled.unwrap();
-        let dialler = TunnelConnector::new(SERVER_ADDR, tls, purpose);
+        let dialler = TunnelConnector::new(SERVER_ADDR, tls, purpose, None);
         dialling.connection = Some((handle, ConnectionState::new(now, connection, Some(dialler))));
         let reliable = LinkConfig {
             rate: path.rate.clone(),
@@ -444,7 +444,7 @@ impl SimPeer {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 // Ignore the packet if a simulated crash has discarded its connection.
                 if let Some((_, state)) = self.connection.as_mut().filter(|it| it.0 == handle) {
-                    state.handle_received(packet.transport);
+                    state.handle_received(now, packet.transport);
                     state.handle_event(event);
                 }
             }

@@ -31,7 +31,7 @@ const TREE_FIELDS: &str = "devices host_labels host_selector labels machine_alia
 /// Keys and whole sections of the daemons' configuration whose values are kept.
 const CONFIG_KEYS: &str = "acceleration advertise agents alerts api_advertise api_listen audit \
     bridge certificates cpu_overcommit data_dir dedicated heartbeat_interval_ms hypervisor \
-    images_dir labels limits link_caps listen metrics_interval_ms migration_cache multifd name \
+    images_dir labels limits link_caps listen no_proxy tunnel_listen metrics_interval_ms migration_cache multifd name \
     port raft reserve secrets.rotate_s tpm telemetry.directory telemetry.forecast_step_ms telemetry.hourly_days \
     telemetry.raw_days telemetry.reserve_mib telemetry.samples_per_second telemetry.size_mib \
     telemetry.spool_days telemetry.spool_mib traces.sample_ratio vms_dir watchdog witness";

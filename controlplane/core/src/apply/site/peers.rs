@@ -133,12 +133,14 @@ impl Transaction<'_> {
             .iter()
             .filter_map(|other| Some((*other, self.oldest_enrolment(*other)?)))
             .collect();
-        let SiteSpec { failover, time_zone, link_caps, ups, .. } = self.site_settings(name);
+        let SiteSpec { failover, time_zone, link_caps, metered, ups, .. } =
+            self.site_settings(name);
         Some(DesiredSite {
             name: name.to_owned(),
             timers: failover,
             time_zone,
             link_caps,
+            is_metered: metered,
             ups,
             credentials: self.site_credentials(name),
             witness: self.witness().installation,

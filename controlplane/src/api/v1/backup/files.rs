@@ -23,7 +23,6 @@ use crate::api::http::problem::unexpected_response;
 use crate::api::http::{ApiError, ApiResponse, ApiResult};
 use crate::api::request::RequestContext;
 use crate::api::routes::{Route, routes};
-use crate::peers::PeerError;
 
 pub(super) fn all() -> impl IntoIterator<Item = Route> {
     routes![list_files, download_file].map(|route| route.needs(Verb::Connect, AccessKind::Backups))
@@ -141,9 +140,9 @@ async fn ask_host(
     let mut hosts = Vec::from_iter(named.into_iter().chain(of_vm).chain(others));
     // A host of another site would learn the key of this one.
     hosts.sort_by_key(|host| state.unrecorded_loan(repository, host, scope).is_some());
-    let (host, session) = (hosts.into_iter())
+    let host = (hosts.into_iter())
         .filter(|host| repository.serves(host))
-        .find_map(|host| Some((host, ctx.api.peers.session(Peer::Host(host.meta.id))?)))
+        .find(|host| ctx.api.peers.reaches(host))
         .ok_or_else(|| ApiError::new(ProblemCode::Unavailable, "no suitable host is connected"))?;
 
     let verb = if action == FileAction::Read { "download" } else { "list" };
@@ -156,8 +155,13 @@ async fn ask_host(
         disk: disk.name.clone(),
         query: FileQuery { path: rest.to_owned(), action },
     }));
-    let called = session.call_within(TrafficClass::Bulk, &request, FILE_QUERY_TIMEOUT).await;
-    match called.map_err(PeerError::from)? {
+    let called = ctx.api.peers.call_within(
+        Peer::Host(host.meta.id),
+        TrafficClass::Bulk,
+        &request,
+        FILE_QUERY_TIMEOUT,
+    );
+    match called.await? {
         (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
             Err(conflict(backup, &reason))
         }

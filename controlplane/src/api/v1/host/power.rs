@@ -17,7 +17,6 @@ use novacron_protocol::power::{
     BmcAccess, BmcPassword, FENCE_SETTLE_TIMEOUT, HostPower, PowerAction,
 };
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
-use novacron_protocol::wire::hello::Peer;
 use tokio::time::{Instant, sleep};
 
 use crate::api::crud::handlers::respond_with_target;
@@ -161,8 +160,7 @@ impl BmcClient {
         host: &Host,
         access: BmcAccess,
     ) -> Result<Self, ApiError> {
-        let has_session = |peer: &&Host| ctx.api.peers.session(Peer::Host(peer.meta.id)).is_some();
-        let Some(via) = state.bmc_clients(host).find(has_session) else {
+        let Some(via) = state.bmc_clients(host).find(|peer| ctx.api.peers.reaches(peer)) else {
             let site = host.site_name();
             let detail = format!(
                 "cannot reach the BMC of {host}: no other host of site {site} is connected"

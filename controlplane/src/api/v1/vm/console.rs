@@ -1,15 +1,17 @@
-//! Handlers for a VM's serial console, VNC display, screenshot and guest agent information.
+//! Handlers for a VM's serial console, VNC display, TCP ports, screenshot and guest agent information.
 //!
 //! Clients connect to a console over a WebSocket. This member relays the bytes unchanged between
 //! the client and the VM's host, using the transport's `console` traffic class.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::http::StatusCode;
 use axum::response::Response as HttpResponse;
+use futures_util::{Sink, SinkExt as _, StreamExt as _};
 use novacron_api::ProblemCode;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::VmCommand;
@@ -44,6 +46,7 @@ const PINGS_UNANSWERED_MAX: u32 = 3;
 type CloseReason = (u16, &'static str);
 
 const GUEST_CLOSED: CloseReason = (4000, "the VM stopped, restarted or migrated");
+const PORT_CLOSED: CloseReason = (close_code::NORMAL, "");
 const HOST_UNREACHABLE: CloseReason = (4001, "the VM's host became unreachable");
 const ACCESS_REVOKED: CloseReason =
     (close_code::POLICY, "access was revoked, or this member has no leader");
@@ -103,6 +106,25 @@ pub(crate) async fn vnc(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<HttpResponse, ApiError> {
     open(ctx, ConsoleKind::Vnc, stopping, upgrade).await
+}
+
+/// Connect to a TCP port of a VM.
+///
+/// Upgrades to a WebSocket (RFC 6455) whose binary messages carry the connection's bytes. An empty
+/// message ends the client's direction. The VM's host connects to the guest, so it needs an IPv4
+/// address on the guest's network, and the VM's security groups apply.
+///
+/// The close code is 1000 if the guest has closed the connection, and otherwise as for the serial console.
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/tcp",
+    params(("port" = Option<u16>, Query, minimum = 1, maximum = 65535, description = "The guest's port; the default is 22")),
+    responses((status = 101, description = "The connection is upgraded to a WebSocket")))]
+pub(crate) async fn tcp(
+    mut ctx: RequestContext,
+    stopping: ShutdownSignal,
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<HttpResponse, ApiError> {
+    let port = ctx.params.number("port", 1..=u16::MAX.into())?.and_then(|it| it.try_into().ok());
+    open(ctx, ConsoleKind::Port(port.unwrap_or(22)), stopping, upgrade).await
 }
 
 /// Take a screenshot of a VM.
@@ -174,10 +196,9 @@ async fn open(
     };
     let user_permit = ctx.api.limits.admit_stream(ctx.caller.user)?;
     let permit = Arc::clone(&ctx.api.consoles).try_acquire_owned().map_err(busy)?;
-    let session = ctx.api.peers.session(host).ok_or(PeerError::NotConnected(host))?;
     let request = CallRequest::Console { vm: vm.meta.id, port };
-    let opened = session.open_channel(TrafficClass::Console, &request).await;
-    let (history, channel) = match opened.map_err(PeerError::from)? {
+    let opened = ctx.api.peers.open_channel(host, TrafficClass::Console, &request);
+    let (history, channel) = match opened.await? {
         (CallResponse::Done, channel) => (Vec::new(), channel),
         (CallResponse::Console(history), channel) => (history, channel),
         (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
@@ -197,7 +218,7 @@ async fn open(
             return;
         }
         let reason = tokio::select! {
-            reason = splice(&mut socket, channel) => reason,
+            reason = splice(&mut socket, channel, port) => reason,
             () = revoked => Some(ACCESS_REVOKED),
             () = stopping.cancelled() => Some(MEMBER_STOPPING),
         };
@@ -236,47 +257,65 @@ pub(super) fn host_of(state: &State, vm: &Vm, port: ConsoleKind) -> Result<HostI
 
 /// Relays bytes in both directions until one side closes. Returns the close reason, or `None` if
 /// the client disconnected.
-async fn splice(socket: &mut WebSocket, channel: Channel) -> Option<CloseReason> {
-    let (mut output, mut input) = channel.split();
-    let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
-    let mut unanswered = 0;
-    loop {
-        tokio::select! {
-            chunk = output.chunk() => match chunk {
-                Ok(Some(chunk)) => send(socket, Message::Binary(chunk)).await?,
-                Ok(None) => return Some(GUEST_CLOSED),
-                Err(_) => return Some(HOST_UNREACHABLE),
-            },
-            message = socket.recv() => {
-                unanswered = 0;
-                let bytes = match message?.ok()? {
-                    Message::Binary(bytes) => bytes,
-                    Message::Text(text) => text.into(),
-                    // Ignore pings here, because the WebSocket library answers them automatically.
-                    Message::Ping(_) | Message::Pong(_) => continue,
-                    Message::Close(_) => {
-                        // The next read sends the reply that completes the closing handshake.
-                        let _ = timeout(PING_INTERVAL, socket.recv()).await;
-                        return None;
-                    }
-                };
-                if input.write(bytes).await.is_err() {
-                    return Some(HOST_UNREACHABLE);
-                }
-            }
-            _ = pings.tick() => {
-                if unanswered == PINGS_UNANSWERED_MAX {
+async fn splice(
+    socket: &mut WebSocket,
+    channel: Channel,
+    port: ConsoleKind,
+) -> Option<CloseReason> {
+    let ((mut to_client, mut from_client), (mut output, input)) = (socket.split(), channel.split());
+    let is_port = matches!(port, ConsoleKind::Port(_));
+    let unanswered = AtomicU32::new(0);
+    // Each direction has its own loop, because a client may stop reading while it is sending.
+    let downstream = async {
+        let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+        loop {
+            let message = tokio::select! {
+                chunk = output.chunk() => match chunk {
+                    Ok(Some(chunk)) => Message::Binary(chunk),
+                    Ok(None) => return Some(if is_port { PORT_CLOSED } else { GUEST_CLOSED }),
+                    Err(_) => return Some(HOST_UNREACHABLE),
+                },
+                _ = pings.tick() => match unanswered.fetch_add(1, Ordering::Relaxed) {
+                    PINGS_UNANSWERED_MAX => return None,
+                    _ => Message::Ping(Default::default()),
+                },
+            };
+            send(&mut to_client, message).await?;
+        }
+    };
+    let upstream = async {
+        let mut input = Some(input);
+        loop {
+            let message = from_client.next().await?.ok()?;
+            unanswered.store(0, Ordering::Relaxed);
+            let bytes = match message {
+                Message::Binary(bytes) => bytes,
+                Message::Text(text) => text.into(),
+                // Ignore pings here, because the WebSocket library answers them automatically.
+                Message::Ping(_) | Message::Pong(_) => continue,
+                Message::Close(_) => {
+                    // The next read sends the reply that completes the closing handshake.
+                    let _ = timeout(PING_INTERVAL, from_client.next()).await;
                     return None;
                 }
-                unanswered += 1;
-                send(socket, Message::Ping(Default::default())).await?;
+            };
+            if let Some(input) = input.take_if(|_| is_port && bytes.is_empty()) {
+                input.finish();
+            } else if let Some(input) = &mut input
+                && input.write(bytes).await.is_err()
+            {
+                return Some(HOST_UNREACHABLE);
             }
         }
+    };
+    tokio::select! {
+        reason = downstream => reason,
+        reason = upstream => reason,
     }
 }
 
 /// Sends a message. Returns `None` if the client disconnected or did not read within the ping
 /// timeout.
-async fn send(socket: &mut WebSocket, message: Message) -> Option<()> {
+async fn send(socket: &mut (impl Sink<Message> + Unpin), message: Message) -> Option<()> {
     timeout(PING_INTERVAL * PINGS_UNANSWERED_MAX, socket.send(message)).await.ok()?.ok()
 }

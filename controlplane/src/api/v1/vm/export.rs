@@ -17,7 +17,6 @@ use crate::api::find;
 use crate::api::http::ApiError;
 use crate::api::http::problem::unexpected_response;
 use crate::api::request::RequestContext;
-use crate::peers::PeerError;
 
 /// Download a point-in-time copy of a VM's disks.
 ///
@@ -40,10 +39,9 @@ pub(crate) async fn export(mut ctx: RequestContext) -> Result<Response, ApiError
     ctx.caller.request = None;
     let action = "request to export its disks".to_owned();
     ctx.change(VmCommand::RecordGuestAccess { vm: vm.meta.id, action }).await?;
-    let session = ctx.api.peers.session(host).ok_or(PeerError::NotConnected(host))?;
     let request = CallRequest::Export { vm: vm.meta.id, only };
-    let called = session.call_within(TrafficClass::Bulk, &request, EXPORT_COPY_TIMEOUT).await;
-    let archive = match called.map_err(PeerError::from)? {
+    let called = ctx.api.peers.call_within(host, TrafficClass::Bulk, &request, EXPORT_COPY_TIMEOUT);
+    let archive = match called.await? {
         (CallResponse::Done, archive) => archive,
         (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
             return Err(rejected_by_host(vm, &reason));

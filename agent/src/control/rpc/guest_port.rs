@@ -1,0 +1,163 @@
+//! Connects to a TCP port of a guest, for `vm ssh` and `vm port-forward`.
+//!
+//! The guest reports its own addresses, and must not lead the host to any other machine. An address
+//! therefore counts only if it resolves to the MAC address of one of the VM's NICs, on that NIC's bridge.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+use std::{fs, io};
+
+use novacron_protocol::VmId;
+use novacron_protocol::wire::call::CallRejection;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpSocket, TcpStream, UdpSocket, UnixStream};
+use tokio::time::{sleep, timeout};
+
+use super::RpcHandler;
+
+/// Leaves time to respond within the caller's timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const ARP_POLL: Duration = Duration::from_millis(50);
+const ARP_POLLS: usize = 30;
+/// The port of the discard protocol (RFC 863).
+const DISCARD_PORT: u16 = 9;
+
+/// A NIC of a running domain.
+#[derive(Debug, PartialEq, Eq)]
+struct BridgedNic {
+    bridge: String,
+    mac: String,
+}
+
+impl RpcHandler {
+    /// Returns a socket whose other end exchanges bytes with the guest's `port`.
+    pub(super) async fn open_guest_port(
+        &self,
+        vm: VmId,
+        port: u16,
+    ) -> Result<UnixStream, CallRejection> {
+        let definition = self.call(move |hypervisor| hypervisor.live_definition(vm)).await?;
+        let addresses = self.call_slow(move |hypervisor| hypervisor.addresses(vm)).await?;
+        let nics = bridged_nics(&definition.unwrap_or_default());
+        let addresses = Vec::from_iter(addresses.into_iter().filter_map(|address| match address {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(_) => None,
+        }));
+        let refuse =
+            |why: String| CallRejection::Rejected(format!("cannot connect to port {port}: {why}"));
+        if addresses.is_empty() {
+            return Err(refuse("the guest's IPv4 address is unknown".to_owned()));
+        }
+        let Some((address, nic)) = resolve(&addresses, &nics).await else {
+            return Err(refuse("its host has no address on the guest's network".to_owned()));
+        };
+        let late = |_| refuse("no response; a security group or a firewall may drop it".to_owned());
+        let connected =
+            timeout(CONNECT_TIMEOUT, connect(address, port, nic)).await.map_err(late)?;
+        let mut guest = connected.map_err(|error| refuse(error.to_string()))?;
+        let (near, mut far) = UnixStream::pair().map_err(|error| refuse(error.to_string()))?;
+        // An error means that the client or the guest has disconnected.
+        tokio::spawn(async move { copy_bidirectional(&mut far, &mut guest).await.ok() });
+        Ok(near)
+    }
+}
+
+/// Lists the NICs in a domain's XML. One with a VLAN tag is not on the host's own network.
+fn bridged_nics(definition: &str) -> Vec<BridgedNic> {
+    let Ok(document) = roxmltree::Document::parse(definition) else { return Vec::new() };
+    let nic = |interface: roxmltree::Node<'_, '_>| {
+        let child = |name| interface.children().find(|it| it.has_tag_name(name));
+        let (bridge, mac) =
+            (child("source")?.attribute("bridge")?, child("mac")?.attribute("address")?);
+        child("vlan")
+            .is_none()
+            .then(|| BridgedNic { bridge: bridge.to_owned(), mac: mac.to_owned() })
+    };
+    let devices = document.root_element().children().filter(|it| it.has_tag_name("devices"));
+    devices
+        .flat_map(|it| it.children())
+        .filter(|it| it.has_tag_name("interface"))
+        .filter_map(nic)
+        .collect()
+}
+
+/// Finds an address that ARP resolves to one of `nics`.
+async fn resolve<'a>(
+    addresses: &[Ipv4Addr],
+    nics: &'a [BridgedNic],
+) -> Option<(Ipv4Addr, &'a BridgedNic)> {
+    let pairs =
+        Vec::from_iter(nics.iter().flat_map(|nic| addresses.iter().map(move |it| (*it, nic))));
+    for poll in 0..ARP_POLLS {
+        let table = arp_table();
+        if let Some(found) = pairs.iter().find(|(address, nic)| nic.has(*address, &table)) {
+            return Some(*found);
+        }
+        for (address, nic) in pairs.iter().filter(|_| poll == 0) {
+            // Any packet makes the kernel resolve the address. If it cannot be sent, nothing is found.
+            let _ = solicit(*address, nic).await;
+        }
+        sleep(ARP_POLL).await;
+    }
+    None
+}
+
+async fn solicit(address: Ipv4Addr, nic: &BridgedNic) -> io::Result<()> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+    socket.bind_device(Some(nic.bridge.as_bytes()))?;
+    socket.send_to(&[], (address, DISCARD_PORT)).await.map(drop)
+}
+
+async fn connect(address: Ipv4Addr, port: u16, nic: &BridgedNic) -> io::Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    socket.bind_device(Some(nic.bridge.as_bytes()))?;
+    let stream = socket.connect((address, port).into()).await?;
+    stream.set_nodelay(true)?;
+    let is_own = stream.local_addr()?.ip() == address;
+    match !is_own && nic.has(address, &arp_table()) {
+        true => Ok(stream),
+        false => Err(io::Error::other("another machine has the guest's address")),
+    }
+}
+
+fn arp_table() -> String {
+    fs::read_to_string("/proc/net/arp").unwrap_or_default()
+}
+
+impl BridgedNic {
+    /// Whether the ARP `table` has a complete entry with `address` for this NIC. See proc_net(5).
+    fn has(&self, address: Ipv4Addr, table: &str) -> bool {
+        table.lines().any(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [ip, _, flags, mac, _, device] => {
+                ip.parse() == Ok(address)
+                    && flags != "0x0"
+                    && mac == self.mac
+                    && device == self.bridge
+            }
+            _ => false,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_counts_only_on_the_bridge_of_the_nic() {
+        let nics = bridged_nics(
+            "<domain><devices>
+               <interface><mac address='52:54:00:00:00:01'/><source bridge='ncb1'/></interface>
+               <interface><mac address='52:54:00:00:00:02'/><source bridge='br0'/><vlan/></interface>
+             </devices></domain>",
+        );
+        let [nic] = &nics[..] else { panic!("{nics:?}") };
+        let table = "10.0.0.2 0x1 0x2 52:54:00:00:00:01 * ncb1
+                     10.0.0.3 0x1 0x2 52:54:00:00:00:09 * ncb1
+                     10.0.0.4 0x1 0x2 52:54:00:00:00:01 * br0";
+        assert_eq!(
+            [2, 3, 4].map(|last| nic.has([10, 0, 0, last].into(), table)),
+            [true, false, false]
+        );
+    }
+}
