@@ -119,11 +119,11 @@ bench-encryption: ## Compare start, backup and migration of an encrypted and a p
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
 	"$$NOVACRON_BIN_DIR/novacron-bench" encryption
 
-bench-uplink: ## Measure the traffic of idle hosts on an ordinary and a metered uplink (root)
+bench-uplink: ## Measure the traffic of idle hosts and the missed deadlines of a busy uplink (root); TRACES=DIR
 	@packaging/setup.sh build lab
 	$(if $(NOVACRON_BIN_DIR),,$(BUILD_BENCH))
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
-	"$$NOVACRON_BIN_DIR/novacron-bench" uplink
+	"$$NOVACRON_BIN_DIR/novacron-bench" uplink $(if $(TRACES),--traces $(TRACES)) $(if $(CASES),--only $(CASES))
 
 bench-start: ## Compare `vm start` with `virsh start` (root)
 	@packaging/setup.sh build lab

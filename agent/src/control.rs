@@ -7,7 +7,6 @@ pub mod members;
 pub(crate) mod repository_link;
 pub mod rpc;
 pub(crate) mod site_peers;
-pub mod throttle;
 mod trust;
 pub(crate) mod unlock;
 pub mod uplink;

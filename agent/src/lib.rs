@@ -44,6 +44,7 @@ mod replication;
 pub mod runtime;
 pub mod storage;
 pub mod telemetry;
+pub mod transfers;
 mod watched;
 
 #[cfg(test)]

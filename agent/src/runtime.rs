@@ -77,7 +77,6 @@ use crate::control::members::{MembersError, MembersFile};
 use crate::control::repository_link::RepositoryLink;
 use crate::control::rpc::{LoopQuery, RpcHandler};
 use crate::control::site_peers::SitePeers;
-use crate::control::throttle::LinkThrottle;
 use crate::control::unlock;
 use crate::control::uplink::{self, Uplink};
 use crate::files::make_dir;
@@ -97,6 +96,7 @@ use crate::storage::monitor::PoolMonitor;
 use crate::storage::trash::{self, TrashParts};
 use crate::telemetry::collect::{AssignedVms, Collector, SharedUsage};
 use crate::telemetry::sender::SampleSender;
+use crate::transfers::throttle::LinkThrottle;
 
 /// A fatal error at startup or in the event loop.
 #[derive(Debug, thiserror::Error)]
@@ -239,8 +239,13 @@ pub async fn run_with(
         MigrationCache::open(config.migration_cache_dir(), config.migration_cache);
     let (migrations_tx, migrations_rx) = mpsc::channel(1);
     let (wall, (jobs_tx, jobs_rx)) = (Clock::start(), watch::channel(BTreeMap::new()));
-    let backups =
-        BackupRunner::new(&data_dir.join("backups"), copier.clone(), store_client.clone(), wall);
+    let backups = BackupRunner::new(
+        &data_dir.join("backups"),
+        copier.clone(),
+        store_client.clone(),
+        uplink.transfers().clone(),
+        wall,
+    );
     let replica_store = ReplicaStore::open(files.clone(), wall);
     let inbound = MigrationDestination::new(
         workers.clone(),
@@ -260,7 +265,13 @@ pub async fn run_with(
     );
     let downloads = needs_images.then(|| (Arc::clone(&images), uplink.blobs()));
     let stock = StandbyStock::start(downloads, replica_store.watch());
-    let replicator = Replicator::new(copier.clone(), uplink.links(), wall, jobs_rx.clone());
+    let replicator = Replicator::new(
+        copier.clone(),
+        uplink.links(),
+        uplink.transfers().clone(),
+        wall,
+        jobs_rx.clone(),
+    );
     let shutdown = ShutdownDriver {
         inputs_tx: inputs_tx.clone(),
         links: uplink.links(),
@@ -287,6 +298,7 @@ pub async fn run_with(
     let outbound = MigrationSource::new(
         workers.clone(),
         uplink.links(),
+        uplink.transfers().clone(),
         files.clone(),
         images,
         migration_cache.clone(),
@@ -295,7 +307,7 @@ pub async fn run_with(
     let threads = |error| io(Path::new("threads"), error);
     let calls = HypervisorCalls::new(workers, inputs_tx.clone());
     let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
-    let restorer = Restorer::new(copier.clone(), store_client.clone());
+    let restorer = Restorer::new(copier.clone(), store_client.clone(), uplink.transfers().clone());
     let local_backups = local_backups::LocalBackupService {
         inputs_tx: inputs_tx.clone(),
         copier: copier.clone(),
@@ -336,6 +348,7 @@ pub async fn run_with(
         sink(inputs_tx.clone()),
         Arc::clone(&storage_pools),
         uplink.links(),
+        uplink.transfers().clone(),
         wall,
     );
     let actions = VmActions {

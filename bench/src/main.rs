@@ -61,8 +61,8 @@ enum Benchmark {
     Trash,
     /// Compare the time to start, back up and migrate an encrypted and a plain VM
     Encryption,
-    /// Measure the traffic of idle hosts on an ordinary and a metered uplink
-    Uplink,
+    /// Measure the traffic of idle hosts on an ordinary and a metered uplink, and missed deadlines
+    Uplink(fleet::uplink::UplinkArguments),
     /// Measure the failover of a VM in a shop of two hosts, and its downtime without the uplink
     Failover(failover::FailoverArguments),
     /// Compare live migration with libvirt's native migration
@@ -104,7 +104,7 @@ fn main() -> ExitCode {
         Benchmark::Import(arguments) => fleet::import::run(arguments),
         Benchmark::Backup(arguments) => backup::run(arguments),
         Benchmark::Failover(arguments) => failover::run(&arguments),
-        Benchmark::Uplink => fleet::uplink::run(),
+        Benchmark::Uplink(arguments) => fleet::uplink::run(arguments),
         Benchmark::Encryption => fleet::encryption::run(),
         Benchmark::Trash => fleet::trash::run(),
         Benchmark::Migration(arguments) => migration::run(arguments),

@@ -22,7 +22,7 @@ use crate::harness::report::Report;
 mod baseline;
 mod plot;
 mod score;
-mod trace;
+pub(crate) mod trace;
 
 use baseline::Family;
 use score::Score;

@@ -24,6 +24,7 @@ mod random;
 mod retention_clock;
 pub mod rpc;
 pub mod secrets;
+pub mod site_queues;
 pub mod tasks;
 pub mod telemetry;
 mod threads;

@@ -167,7 +167,7 @@ impl PeerSessions {
     }
 
     /// `None` on the leader itself.
-    fn leader_session(&self) -> Option<Session> {
+    pub(crate) fn leader_session(&self) -> Option<Session> {
         let leader = *self.leader.lock();
         self.session(Peer::Member(leader?))
     }

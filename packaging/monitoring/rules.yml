@@ -51,6 +51,12 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations: { summary: "The storage pool is almost full" }
+      - alert: NovaCronLinkDeadline
+        expr: |
+          avg_over_time(novacron_link_late_transfers[5m]) > 0.5
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "The uplink is too slow for a replica, backup or upgrade" }
       - alert: NovaCronLinkQuota
         expr: |
           max by (site) (novacron_link_quota_used_ratio) > 0.8

@@ -4,6 +4,7 @@ pub mod credential;
 pub mod lease;
 pub mod register;
 pub mod status;
+pub mod transfer;
 
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};

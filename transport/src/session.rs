@@ -221,6 +221,11 @@ impl Session {
         self.shared.connection.quic.set_response_timeout(response_timeout);
     }
 
+    /// Whether the session's packets travel inside another session, through a member.
+    pub fn is_relayed(&self) -> bool {
+        self.shared.connection.quic.is_relayed()
+    }
+
     pub fn remote_addr(&self) -> SocketAddr {
         self.shared.connection.quic.remote_address()
     }

@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 use context::{JobContext, JobInput};
 use novacron_agent_core::{HostReconciler, TaskOutcome};
 use novacron_daemon::clock;
+use novacron_protocol::site::transfer::{TransferClass, TransferDirection};
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Generation, VmId};
@@ -26,11 +27,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::search;
 use crate::storage::copy::DiskCopier;
+use crate::transfers::{TransferSpec, Transfers};
 
 /// The event loop's interface to this host's restores.
 pub(crate) struct Restorer {
     copier: DiskCopier,
     client: StoreClient,
+    transfers: Transfers,
     jobs: BTreeMap<VmId, Arc<JobContext>>,
     file_locks: BTreeMap<VmId, Weak<Mutex<()>>>,
     changed: Arc<Notify>,
@@ -39,9 +42,9 @@ pub(crate) struct Restorer {
 }
 
 impl Restorer {
-    pub(crate) fn new(copier: DiskCopier, client: StoreClient) -> Self {
+    pub(crate) fn new(copier: DiskCopier, client: StoreClient, transfers: Transfers) -> Self {
         let (jobs, file_locks) = (BTreeMap::new(), BTreeMap::new());
-        Self { copier, client, jobs, file_locks, changed: Arc::default(), synced: None }
+        Self { copier, client, transfers, jobs, file_locks, changed: Arc::default(), synced: None }
     }
 
     /// Starts and stops jobs to match the desired state, and passes their progress to `core`.
@@ -87,7 +90,10 @@ impl Restorer {
 
     fn start(&mut self, context: JobContext) -> Arc<JobContext> {
         let job = Arc::new(context);
-        let (own, lock, client) = (Arc::clone(&job), self.file_lock(job.vm), self.client.clone());
+        let (own, lock) = (Arc::clone(&job), self.file_lock(job.vm));
+        let spec =
+            TransferSpec::new(TransferClass::Restore, TransferDirection::Download, Some(job.vm));
+        let client = self.transfers.pace_client(&self.client, spec);
         let spawned = std::thread::Builder::new().name("restore".to_owned()).spawn(move || {
             let _files = lock.lock();
             job::run(&own, &client);

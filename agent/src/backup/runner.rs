@@ -18,6 +18,7 @@ use novacron_protocol::backup::catalog::{
 use novacron_protocol::backup::keys::StoredManifest;
 use novacron_protocol::identity::project::DEFAULT_PROJECT;
 use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::site::transfer::{TransferClass, TransferDirection};
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId};
@@ -34,6 +35,7 @@ use super::job_log::JobLog;
 use super::outbox::ReportOutbox;
 use crate::blocking;
 use crate::storage::copy::DiskCopier;
+use crate::transfers::{TransferSpec, Transfers};
 
 /// Number of backups that transfer data at once, which bounds the agent's memory.
 const TRANSFERS_MAX: usize = 2;
@@ -50,6 +52,7 @@ pub(crate) struct BackupRunner(Arc<RunnerState>);
 struct RunnerState {
     copier: DiskCopier,
     client: StoreClient,
+    uplink: Transfers,
     clock: Clock,
     log: JobLog,
     outbox: ReportOutbox,
@@ -79,11 +82,18 @@ enum BackupActivity {
 }
 
 impl BackupRunner {
-    pub(crate) fn new(dir: &Path, copier: DiskCopier, client: StoreClient, clock: Clock) -> Self {
+    pub(crate) fn new(
+        dir: &Path,
+        copier: DiskCopier,
+        client: StoreClient,
+        uplink: Transfers,
+        clock: Clock,
+    ) -> Self {
         let log = JobLog(dir.to_owned());
         Self(Arc::new(RunnerState {
             copier,
             client,
+            uplink,
             clock,
             outbox: ReportOutbox::new(log.clone()),
             log,
@@ -280,7 +290,7 @@ impl BackupRunner {
         self.set_activity(request, BackupActivity::Waiting("queued behind other backups".into()));
         let permit = cancel.run_until_cancelled(self.0.transfers.acquire()).await;
         let _permit = permit.ok_or(AttemptError::Cancelled)?;
-        let attempt = self.prepare(request, cancel)?;
+        let attempt = self.prepare(request, cancel, Arc::clone(progress))?;
         if rollbacks.zip(attempt.vm.as_ref()).is_some_and(|(it, vm)| it != vm.rollbacks) {
             return Err(AttemptError::DataReplaced);
         }
@@ -306,6 +316,7 @@ impl BackupRunner {
         &self,
         request: &DesiredBackup,
         cancel: &CancellationToken,
+        progress: Arc<Progress>,
     ) -> Result<BackupAttempt, AttemptError> {
         let known = self.0.assignment.lock();
         let access = known.desired.repositories.iter().find(|it| it.id == request.repository);
@@ -317,7 +328,19 @@ impl BackupRunner {
             Some(vm) if !known.ready.contains(&vm.id) => return Err(AttemptError::VmBusy),
             vm => vm.cloned(),
         };
-        let (copier, client) = (self.0.copier.clone(), self.0.client.clone());
+        // The rest of the disks is assumed to hold as much new data as the part that is done.
+        let remaining = Box::new(move |_| {
+            let (done, stored) = (progress.done_bytes(), u128::from(progress.stored_bytes()));
+            let left = u128::from(progress.total_bytes().saturating_sub(done));
+            (stored * left).checked_div(done.into())?.try_into().ok().map(ByteCount)
+        });
+        let spec = TransferSpec::new(
+            TransferClass::Backup,
+            TransferDirection::Upload,
+            Some(request.origin.vm),
+        );
+        let client = self.0.uplink.pace_client(&self.0.client, TransferSpec { remaining, ..spec });
+        let copier = self.0.copier.clone();
         let (request, cancel) = (request.clone(), cancel.clone());
         Ok(BackupAttempt { request, vm, access, copier, client, cancel })
     }

@@ -1,8 +1,8 @@
-//! Enforces the site's bandwidth caps on this host's traffic to the control plane and to remote
-//! repositories.
+//! Enforces the site's bandwidth caps on this host's traffic to the control plane, to remote
+//! repositories and to other sites.
 //!
 //! The leader grants the host a share of the site's cap. The agent divides that share by demand
-//! among its sessions to the members and its repositories. It limits its own send rate, and asks
+//! among its sessions to the members, its repositories and its transfers with other sites. It limits its own send rate, and asks
 //! each member to limit the rate in the other direction. Pairs are `[upload, download]`.
 //!
 //! The bytes used so far are saved to disk, so that daily and monthly quotas survive restarts.
@@ -23,8 +23,9 @@ use novacron_protocol::{Bitrate, ByteCount, Timestamp};
 use novacron_transport::Session;
 use novacron_transport::pba::{BandwidthCaps, HostShare, demand, divide};
 
-use super::throttle::LinkThrottle;
 use crate::files;
+use crate::transfers::Transfers;
+use crate::transfers::throttle::LinkThrottle;
 
 /// How often the agent measures its traffic and divides its share of the cap.
 pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +44,9 @@ pub(crate) struct CappedLink {
     sessions: BTreeMap<u64, SessionUsage>,
     repositories: [RateUsage; 2],
     throttle: Arc<LinkThrottle>,
+    transfers: Transfers,
+    /// Traffic of each transfer that has a direct session with another site, by its id.
+    direct: [BTreeMap<u32, RateUsage>; 2],
     measured_at: Duration,
     ticks: u32,
 }
@@ -82,7 +86,12 @@ impl RateUsage {
 impl CappedLink {
     /// Loads the saved bandwidth usage. If the file is unreadable, logs the error and counts from
     /// zero, so that the agent can still start.
-    pub(crate) fn open(data_dir: &Path, caps: BandwidthCaps, throttle: &Arc<LinkThrottle>) -> Self {
+    pub(crate) fn open(
+        data_dir: &Path,
+        caps: BandwidthCaps,
+        throttle: &Arc<LinkThrottle>,
+        transfers: &Transfers,
+    ) -> Self {
         let path = data_dir.join(FILE);
         let share = match fs::read(&path) {
             Ok(bytes) => HostShare::decode(&bytes).unwrap_or_else(|error| {
@@ -104,6 +113,8 @@ impl CappedLink {
             sessions: BTreeMap::new(),
             repositories: Default::default(),
             throttle: Arc::clone(throttle),
+            transfers: transfers.clone(),
+            direct: Default::default(),
             measured_at: clock::since_boot(),
             ticks: 0,
         }
@@ -141,7 +152,8 @@ impl CappedLink {
         self.share.handle_transferred(now, &self.caps, at, bytes);
         let wanted = [0, 1].map(|direction: usize| {
             let sessions = self.sessions.values().map(|it| it.rates[direction].wanted);
-            sessions.sum::<Bitrate>() + self.repositories[direction].wanted
+            let direct = self.direct[direction].values().map(|it| it.wanted);
+            sessions.chain(direct).sum::<Bitrate>() + self.repositories[direction].wanted
         });
         let cap = self.share.site_cap(&self.caps, at);
         if let Some(leader) = leader
@@ -187,7 +199,22 @@ impl CappedLink {
             record(&mut usage.rates, bytes.map(ByteCount));
             self.sessions.insert(session.stable_id(), usage);
         }
-        total
+        let ((rates, bytes), known) =
+            (self.transfers.take_direct(), std::mem::take(&mut self.direct));
+        for (id, direction, rate) in rates {
+            // A new transfer has not shown what it needs yet.
+            let usage = match known[direction as usize].get(&id).copied() {
+                Some(mut usage) => {
+                    usage.measure(rate);
+                    usage
+                }
+                None => {
+                    RateUsage { wanted: Bitrate(rate.0.saturating_mul(8)), ..RateUsage::default() }
+                }
+            };
+            self.direct[direction as usize].insert(id, usage);
+        }
+        total + bytes
     }
 
     /// Divides this host's share and enforces the resulting limits.
@@ -195,10 +222,14 @@ impl CappedLink {
         let cap = self.share.site_cap(&self.caps, at);
         let shares = cap.map(|cap| self.share.rates(clock::since_boot(), cap));
         for (direction, repositories) in self.repositories.iter_mut().enumerate() {
-            let rates = self.sessions.values_mut().map(|it| &mut it.rates[direction]).collect();
+            let rates = self.sessions.values_mut().map(|it| &mut it.rates[direction]);
+            let rates = rates.chain(self.direct[direction].values_mut()).collect();
             set_limits(shares.map(|shares| shares[direction]), rates, repositories);
         }
-        self.throttle.set_limits(self.repositories.map(|rate| rate.limit));
+        let spare = self.repositories.map(|rate| rate.limit);
+        self.throttle.set_limits(spare);
+        self.transfers
+            .set_caps(self.direct.iter().flatten().map(|(id, rate)| (*id, rate.limit)), spare);
         for session in sessions {
             let Some(usage) = self.sessions.get_mut(&session.stable_id()) else { continue };
             let [upload, download] = usage.rates.map(|rate| rate.limit);

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use novacron_hde::delta::{self, BaseSignature, Chunking};
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
+use novacron_protocol::site::transfer::{TransferClass, TransferDirection};
 use novacron_protocol::storage::image::ImageChunk;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::ToAgent;
@@ -20,7 +21,9 @@ use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::fault::NodeFault;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
-use novacron_protocol::{ClusterId, DialAddress, Digest, HostId, ImageId, MemberId, VmId};
+use novacron_protocol::{
+    ByteCount, ClusterId, DialAddress, Digest, HostId, ImageId, MemberId, VmId,
+};
 use novacron_transport::dns::wildcard_for;
 use novacron_transport::renew::{self, RenewError};
 use novacron_transport::{
@@ -42,12 +45,14 @@ use crate::host_keys::HostKeys;
 use crate::migration::{MigrationDestination, MigrationSource};
 use crate::replication::{ReplicaSource, ReplicaStore};
 use crate::storage::images::{BlobSource, FetchedChunk, ImageStore, stored_max};
+use crate::transfers::{Transfer, TransferSpec, Transfers};
 
 /// The agent's network endpoint and its sessions to all members.
 #[derive(Debug)]
 pub struct Uplink {
     endpoint: Endpoint,
     links: Arc<Links>,
+    transfers: Transfers,
     trust: TrustHandler,
     rpc_handler: RpcHandler,
     messages_tx: mpsc::Sender<ControlMessage>,
@@ -83,7 +88,14 @@ impl Uplink {
         let (links, links_rx) = Links::new(endpoint.clone());
         let (messages_tx, messages_rx) = mpsc::channel(MESSAGES_MAX);
         let trust = TrustHandler { identity, data_dir: data_dir.to_owned() };
-        let uplink = Self { endpoint, links: Arc::new(links), trust, rpc_handler, messages_tx };
+        let uplink = Self {
+            endpoint,
+            links: Arc::new(links),
+            transfers: Transfers::default(),
+            trust,
+            rpc_handler,
+            messages_tx,
+        };
         (uplink, links_rx, messages_rx)
     }
 
@@ -127,7 +139,7 @@ impl Uplink {
         site_peers: SitePeers,
         keys: HostKeys,
     ) {
-        let endpoint = self.endpoint.clone();
+        let (endpoint, transfers) = (self.endpoint.clone(), self.transfers.clone());
         tokio::spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
                 let (cluster, session) = match incoming {
@@ -140,9 +152,9 @@ impl Uplink {
                         tokio::spawn(site_peers.clone().receive(host, session.clone()));
                     }
                     tokio::spawn(serve_host(
-                        host,
-                        cluster,
+                        (host, cluster),
                         session,
+                        transfers.clone(),
                         inbound.clone(),
                         replica_store.clone(),
                         Arc::clone(&images),
@@ -151,6 +163,10 @@ impl Uplink {
                 }
             }
         });
+    }
+
+    pub(crate) fn transfers(&self) -> &Transfers {
+        &self.transfers
     }
 
     /// Returns the endpoint shared by all sessions.
@@ -173,6 +189,8 @@ impl Uplink {
         MemberBlobs {
             endpoint: self.endpoint.clone(),
             links: Arc::clone(&self.links),
+            transfers: self.transfers.clone(),
+            class: TransferClass::Image,
             next_member: Arc::default(),
         }
     }
@@ -251,6 +269,8 @@ pub(super) async fn renew(
 pub struct MemberBlobs {
     endpoint: Endpoint,
     links: Arc<Links>,
+    transfers: Transfers,
+    class: TransferClass,
     /// Round-robin counter that selects the first member to ask for a blob. Rotating spreads the
     /// load and lets a retry avoid a member whose copy is corrupt.
     next_member: Arc<AtomicUsize>,
@@ -283,6 +303,11 @@ impl MemberBlobs {
 }
 
 impl BlobSource for MemberBlobs {
+    fn begin_transfer(&self, size: ByteCount) -> Option<Transfer> {
+        let spec = TransferSpec::new(self.class, TransferDirection::Download, None);
+        Some(self.transfers.begin(spec.of_size(size)))
+    }
+
     async fn fetch(&self, digest: Digest, max: usize) -> StorageResult<Bytes> {
         self.try_members(|session| async move { fetch(&session, digest, max).await }).await
     }
@@ -402,9 +427,9 @@ async fn receive_messages(
 /// This function does not limit concurrent RPCs; only the transport does. Migration RPCs stay open
 /// for a long time, so they would use up a lower limit and block other RPCs.
 async fn serve_host(
-    host: HostId,
-    cluster: Option<ClusterId>,
+    (host, cluster): (HostId, Option<ClusterId>),
     session: Session,
+    transfers: Transfers,
     inbound: MigrationDestination,
     replica_store: ReplicaStore,
     images: Arc<ImageStore>,
@@ -414,6 +439,7 @@ async fn serve_host(
     while let Ok(call) = session.accept_call().await {
         let (inbound, replica_store) = (inbound.clone(), replica_store.clone());
         let (images, keys) = (Arc::clone(&images), keys.clone());
+        let (session, transfers) = (session.clone(), transfers.clone());
         calls.spawn(async move {
             let sent = match *call.request() {
                 ref request if request.authority().recipient != Recipient::Hosts => {
@@ -424,6 +450,10 @@ async fn serve_host(
                 CallRequest::UnlockKey if cluster.is_none() => call.respond(&keys.answer(host)).await,
                 CallRequest::ImageChunk { file, index, ticket } if cluster.is_none() => {
                     images.serve_chunk(call, file, index, ticket).await
+                }
+                CallRequest::ShareUplink { ref site, class, vm } => {
+                    let site = cluster.is_none().then(|| site.clone());
+                    transfers.serve_receiving((&session, call), site, (class, vm)).await
                 }
                 CallRequest::Replica { .. }
                 | CallRequest::ReplicaBase { .. }
@@ -476,6 +506,7 @@ async fn serve_member(
                     blobs.endpoint.serve_pipe(channel.into_pipe());
                 }
             } else if let CallRequest::Upgrade(request) = call.request() {
+                let blobs = MemberBlobs { class: TransferClass::Upgrade, ..blobs };
                 let report = Box::pin(rpc_handler.handle_upgrade(*request.clone(), blobs)).await;
                 let _ = call.respond(&CallResponse::Upgrade(report.into())).await;
             } else {

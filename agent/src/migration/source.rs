@@ -21,6 +21,7 @@ use novacron_protocol::federation::migration::DesiredMove;
 use novacron_protocol::migration::{
     MigrationProgress, MigrationRole, MigrationTarget, downtime_max,
 };
+use novacron_protocol::site::transfer::{TransferClass, TransferDirection};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse, DestinationStatus};
 use novacron_protocol::wire::desired::DesiredVm;
@@ -32,6 +33,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use super::cache::MigrationCache;
@@ -48,12 +50,14 @@ use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{HypervisorError, HypervisorResult};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
+use crate::transfers::{TransferSpec, Transfers};
 
 /// Runs this host's outgoing migrations.
 #[derive(Debug, Clone)]
 pub(crate) struct MigrationSource {
     pub(super) workers: HypervisorWorkers,
     links: Arc<Links>,
+    transfers: Transfers,
     pub(super) vms: VmFiles,
     pub(super) images: Arc<ImageStore>,
     migration_cache: MigrationCache,
@@ -112,13 +116,14 @@ impl MigrationSource {
     pub(crate) fn new(
         workers: HypervisorWorkers,
         links: Arc<Links>,
+        transfers: Transfers,
         vms: VmFiles,
         images: Arc<ImageStore>,
         migration_cache: MigrationCache,
         multifd: Option<NonZeroU8>,
     ) -> Self {
         let active = Arc::default();
-        Self { workers, links, vms, images, migration_cache, multifd, active }
+        Self { workers, links, transfers, vms, images, migration_cache, multifd, active }
     }
 
     /// Migrates the VM `desired` to its destination host. If `cancellation` fires before the
@@ -180,6 +185,7 @@ impl MigrationSource {
         let vm = desired.id;
         let mut migration = SourceMigration::new(guest);
         let mut tunnel: Option<(MigrationTunnel, ConvergenceEstimator)> = None;
+        let mut transfer = None;
         loop {
             if cancellation.is_cancelled() {
                 migration.handle_cancelled();
@@ -194,7 +200,7 @@ impl MigrationSource {
                     let snapshots = self.workers.call(move |it| vms.undefine_snapshots(vm, it));
                     let snapshots = snapshots.await.map_err(|error| error.to_string());
                     let prepare = Box::pin(async {
-                        let opened = self.open_tunnel(desired, to).await?;
+                        let opened = self.open_tunnel(desired, to, &mut transfer).await?;
                         let sent = self.send_snapshots(desired, to, snapshots?, &opened.0).await;
                         sent.map(|()| opened).map_err(|why| format!("cannot send snapshots: {why}"))
                     });
@@ -223,6 +229,7 @@ impl MigrationSource {
         &self,
         desired: &DesiredVm,
         to: &MigrationTarget,
+        transfer: &mut Option<AbortOnDropHandle<()>>,
     ) -> Result<(MigrationTunnel, ConvergenceEstimator), String> {
         let vm = desired.id;
         let (vms, images, wanted) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
@@ -234,10 +241,18 @@ impl MigrationSource {
         let id = Uuid::new_v4().as_u128();
         let io = |error: std::io::Error| format!("cannot open a migration socket: {error}");
         let socket_dir = SocketDir::create(id).map_err(io)?;
-        let (estimator, response) = tokio::join!(
+        let active = Arc::clone(&self.active);
+        let remaining = Box::new(move |_| {
+            active.lock().get(&vm)?.progress.map(|it| it.disk_left + it.memory_left)
+        });
+        let upload =
+            TransferSpec::new(TransferClass::Migration, TransferDirection::Upload, Some(vm));
+        let (announced, estimator, response) = tokio::join!(
+            self.transfers.begin_sending(&session, vm, TransferSpec { remaining, ..upload }),
             ConvergenceEstimator::begin(&self.workers, desired, session.clone()),
             prepare_destination(&session, vm, to, id)
         );
+        *transfer = announced;
         let offer = response?;
         self.send_nvram(vm, to, &session).await?;
         let links = self.vms.linked_disk_paths(desired).map_err(|error| error.to_string())?;

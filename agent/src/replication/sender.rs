@@ -15,6 +15,7 @@ use novacron_daemon::{Clock, clock};
 use novacron_hde::delta::BaseSignature;
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
 use novacron_protocol::limits::REPLICA_ERROR_LEN_MAX;
+use novacron_protocol::site::transfer::{TransferClass, TransferDirection};
 use novacron_protocol::storage::replica::{
     ReplicaFile, ReplicaStatus, ReplicaVersion, ReplicatedDisks,
 };
@@ -34,6 +35,7 @@ use super::delta;
 use crate::blocking;
 use crate::storage::copy::replica::ReplicaUpdate;
 use crate::storage::copy::{DiskCopier, FileStamp};
+use crate::transfers::{TransferSpec, Transfers};
 
 /// A VM to replicate and its replica host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,6 +61,7 @@ pub(crate) type SenderStatuses = BTreeMap<VmId, ReplicaStatus>;
 pub(crate) struct Replicator {
     copier: DiskCopier,
     links: Arc<Links>,
+    transfers: Transfers,
     clock: Clock,
     jobs_rx: watch::Receiver<ReplicationJobs>,
     statuses: watch::Sender<SenderStatuses>,
@@ -107,11 +110,12 @@ impl Replicator {
     pub(crate) fn new(
         copier: DiskCopier,
         links: Arc<Links>,
+        transfers: Transfers,
         clock: Clock,
         jobs_rx: watch::Receiver<ReplicationJobs>,
     ) -> Self {
         let statuses = watch::Sender::default();
-        Self { copier, links, clock, jobs_rx, statuses, copied: BTreeMap::new() }
+        Self { copier, links, transfers, clock, jobs_rx, statuses, copied: BTreeMap::new() }
     }
 
     pub(crate) fn statuses(&self) -> watch::Receiver<SenderStatuses> {
@@ -244,7 +248,7 @@ impl Replicator {
         job: &ReplicationJob,
         cancellation: &CancellationToken,
     ) -> Result<Duration, ReplicationError> {
-        let session = self.connect(job).await?;
+        let (began, session) = (clock::since_boot(), self.connect(job).await?);
         let vm = job.vm.id;
         let is_requested = job.request != 0
             && self.statuses.borrow().get(&vm) != Some(&ReplicaStatus::Synced(job.request));
@@ -284,6 +288,16 @@ impl Replicator {
         let taken = taken.map_err(failed)?.map_err(failed)?.ok_or(ReplicationError::Preempted)?;
         let ReplicaUpdate { at, point, parent, files, file_stamps } = taken;
         let (incremental, mut sent_bytes) = (parent.is_some(), 0);
+        let paths = Vec::from_iter(files.iter().map(|(_, path)| path.clone()));
+        let size = blocking::run(move || {
+            paths.iter().flat_map(|it| it.metadata()).map(|it| it.len()).sum()
+        })
+        .await;
+        let spec = TransferSpec::new(TransferClass::Replica, TransferDirection::Upload, Some(vm));
+        // The first copy is not expected within one interval.
+        let due = job.interval().filter(|_| incremental).map(|interval| began + interval);
+        let spec = TransferSpec { due, ..spec.of_size(ByteCount(size)) };
+        let _transfer = self.transfers.begin_sending(&session, vm, spec).await;
         for (file, path) in &files {
             sent_bytes +=
                 send(&session, vm, file, incremental && file.role.is_disk(), path).await?;

@@ -8,9 +8,10 @@ use novacron_agent_core::{
 use novacron_daemon::clock;
 use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::site::register::VoterId;
-use novacron_protocol::site::utc_offset_s;
+use novacron_protocol::site::{DEFAULT_SITE, utc_offset_s};
 use novacron_protocol::storage::encryption::EncryptionReport;
-use novacron_protocol::wire::agent::{Heartbeat, ToAgent, trash_room};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::{FromAgent, Heartbeat, ToAgent, trash_room};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::hello::HelloRejection;
@@ -136,7 +137,7 @@ impl Agent {
                     let gauge = self.gauge.clone();
                     self.executor.calls.refresh_inventory(move || gauge.read());
                 }
-                _ = rebalances.tick(), if self.link.is_some() => self.rebalance_link(uplink),
+                _ = rebalances.tick(), if self.link.is_some() || uplink.transfers().is_busy() => self.rebalance_link(uplink),
             }
         }
     }
@@ -159,13 +160,16 @@ impl Agent {
         if self.trusted_at.replace(desired.generation) != Some(desired.generation) {
             uplink.endpoint().set_foreign_trust(desired.foreign_clusters.clone());
             self.site_peers.sync(desired);
+            uplink
+                .transfers()
+                .set_site(desired.site.as_ref().map_or(DEFAULT_SITE, |site| &site.name));
             self.credentials_tx.send_replace(site_page::credentials(desired));
-            self.update_link_caps();
+            self.update_link_caps(uplink);
         }
     }
 
     /// Applies the site's bandwidth caps, or else those of the configuration.
-    fn update_link_caps(&mut self) {
+    fn update_link_caps(&mut self, uplink: &Uplink) {
         let site = self.core.desired().site.as_deref();
         let of_site = site.and_then(|site| {
             let caps: BandwidthCaps = site.link_caps.as_ref()?.parse().ok()?;
@@ -174,7 +178,12 @@ impl Agent {
         match (of_site.or_else(|| self.config.link_caps.clone()), &mut self.link) {
             (caps, Some(link)) => link.set_caps(caps.unwrap_or_default()),
             (Some(caps), None) => {
-                self.link = Some(CappedLink::open(&self.config.data_dir, caps, &self.throttle));
+                self.link = Some(CappedLink::open(
+                    &self.config.data_dir,
+                    caps,
+                    &self.throttle,
+                    uplink.transfers(),
+                ));
             }
             (None, None) => {}
         }
@@ -430,9 +439,13 @@ impl Agent {
 
     fn rebalance_link(&mut self, uplink: &Uplink) {
         // The site's offset from UTC changes with the seasons.
-        self.update_link_caps();
+        self.update_link_caps(uplink);
+        let leader = self.reporter.leader().and_then(|leader| uplink.session(leader));
+        if let Some((transfers, leader)) = uplink.transfers().measure().zip(leader.as_ref()) {
+            // If the send queue is full, the next report replaces this one.
+            let _ = leader.try_send(TrafficClass::Command, &FromAgent::Transfers(transfers));
+        }
         if let Some(link) = &mut self.link {
-            let leader = self.reporter.leader().and_then(|leader| uplink.session(leader));
             link.set_metered(self.core.saves_traffic());
             link.rebalance(self.clock.timestamp(), &uplink.sessions(), leader.as_ref());
             self.samples.set_quota_used(link.monthly_quota_used(self.clock.timestamp()));
@@ -558,6 +571,7 @@ impl Agent {
                     link.handle_grant(self.clock.timestamp(), &uplink.sessions(), grant);
                 }
             }
+            ToAgent::TransferOrders(orders) => uplink.transfers().handle_orders(&orders),
             ToAgent::Reconnect(window) => {
                 if let Err(error) = self.members.set_window(window) {
                     tracing::error!(%error, "cannot save the reconnection window");

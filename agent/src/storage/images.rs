@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use delta_base::DeltaBase;
 use futures_util::StreamExt as _;
+use novacron_protocol::ByteCount;
 use novacron_protocol::limits::{BLOB_BYTES_MAX, CHUNK_BYTES};
 use novacron_protocol::storage::image::{
     FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
@@ -32,10 +33,16 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinSet;
 
 use crate::disk::{StorageError, StorageResult};
+use crate::transfers::Transfer;
 use crate::{blocking, files};
 
 /// A source of image blobs, normally the control-plane members.
 pub trait BlobSource: Send + Sync {
+    /// Announces a download of at most `size`, if it crosses the uplink.
+    fn begin_transfer(&self, _size: ByteCount) -> Option<Transfer> {
+        None
+    }
+
     /// Fetches the zstd-compressed blob whose content has `digest`, accepting at most `max` bytes.
     ///
     /// # Errors
@@ -231,13 +238,20 @@ impl ImageStore {
             blocking::run(move || DeltaBase::closest(&dir, &like).map_err(disk)).await?;
         let rest =
             wanted.chunks.iter().copied().enumerate().skip(in_progress.progress.chunks_done());
-        let fetches = rest.collect::<Vec<_>>().into_iter().map(|(index, chunk)| {
+        let rest = Vec::from_iter(rest);
+        let transfer =
+            source.begin_transfer(ByteCount(rest.iter().map(|(_, it)| u64::from(it.len)).sum()));
+        let fetches = rest.into_iter().map(|(index, chunk)| {
             let delta_base = delta_base.clone();
             async move { (chunk, fetch_chunk(index, chunk, delta_base, source).await) }
         });
         let mut fetched = futures_util::stream::iter(fetches).buffered(CHUNKS_AHEAD);
         while let Some((chunk, blob)) = fetched.next().await {
             let blob = blob?;
+            // The size of a delta is not known here, so it counts as other traffic.
+            if let (Some(transfer), FetchedChunk::Stored(bytes)) = (&transfer, &blob) {
+                transfer.pace(ByteCount(bytes.len() as u64)).await;
+            }
             in_progress = blocking::run(move || in_progress.append(chunk, blob)).await?;
         }
         let (file, path) = (wanted.file.clone(), self.path(wanted.file.digest));

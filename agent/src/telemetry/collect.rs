@@ -23,6 +23,7 @@ use super::sender::SampleSender;
 use crate::hypervisor::{EventSink, Hypervisor};
 use crate::power::metrics::POWER_METRICS;
 use crate::storage::pools::StoragePools;
+use crate::transfers::Transfers;
 use kernel::KernelReader;
 use links::LinkReader;
 use reader::BlockingReader;
@@ -56,6 +57,7 @@ impl Collector {
         events: EventSink,
         pools: Arc<StoragePools>,
         links: Arc<Links>,
+        transfers: Transfers,
         clock: Clock,
     ) -> Self {
         let usage = SharedUsage::default();
@@ -69,7 +71,7 @@ impl Collector {
             storage: BlockingReader::new("storage", move || storage.read(clock.now())),
             sensors: BlockingReader::new("sensors", move || sensors.read(clock.now())),
             vms: VmReader::new(hypervisor, events, interval, clock),
-            links: LinkReader::new(links),
+            links: LinkReader::new(links, transfers),
         }
     }
 

@@ -1,9 +1,14 @@
-//! `uplink`: measures the traffic of idle hosts, as the provider of their uplink counts it.
+//! `uplink`: measures the traffic of idle hosts, as the provider of their uplink counts it, and the
+//! deadlines that a busy uplink misses.
 
+mod deadlines;
+
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use novacron_tests::lab::binaries::{target_dir, workspace};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::shop::{SITE, Shop};
 use novacron_tests::lab::{Lab, Plan};
@@ -21,7 +26,32 @@ const SPAN: Duration = Duration::from_secs(100);
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
 const LIMIT: Duration = Duration::from_secs(120);
 
-pub(crate) fn run() -> Result<()> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct UplinkArguments {
+    /// Read CSV bandwidth traces from this directory [default: the bundled synthetic trace]
+    #[arg(long)]
+    traces: Option<PathBuf>,
+    /// Run only these cases
+    #[arg(long, value_delimiter = ',', value_parser = ["deadlines", "idle"], default_value = "deadlines,idle")]
+    only: Vec<String>,
+}
+
+pub(crate) fn run(UplinkArguments { traces, only }: UplinkArguments) -> Result<()> {
+    let mut report = Report::default();
+    if only.iter().any(|it| it == "deadlines") {
+        deadlines::run(&mut report, &traces.unwrap_or_else(|| workspace().join("bench/traces")))?;
+    }
+    if only.iter().any(|it| it == "idle") {
+        measure_idle(&mut report)?;
+    }
+    let out = target_dir()?.join("bench/uplink.jsonl");
+    report.write(&out)?;
+    print!("{}", report.table());
+    progress(&format!("results (JSON Lines): {}", out.display()));
+    Ok(())
+}
+
+fn measure_idle(report: &mut Report) -> Result<()> {
     let mut lab = Lab::lay_out(Plan {
         name: "benchlink".to_owned(),
         members: 3,
@@ -45,7 +75,6 @@ pub(crate) fn run() -> Result<()> {
     }
     wait::until("the replica", LIMIT, || Ok(fleet.vm("till")?.replica.and_then(|it| it.at)))?;
 
-    let mut report = Report::default();
     let mut measure = |name: &str, goal: f64| {
         progress(&format!("measuring {name}"));
         thread::sleep(SETTLE);
@@ -62,16 +91,11 @@ pub(crate) fn run() -> Result<()> {
         anyhow::Ok(())
     };
     measure("unmetered", 300.0)?;
-    cli.run_line(&format!("site create {SITE} --metered --link-caps 1GB/month"))?;
+    cli.run_line(&format!("site edit {SITE} --metered --link-caps 1GB/month"))?;
     measure("metered", 50.0)?;
     let follower = if fleet.leader()? == "m3" { 2 } else { 3 };
     lab.members[follower - 1].daemon.kill()?;
     measure("metered-member-unreachable", 75.0)?;
 
-    let out = lab.binaries.target.join("bench/uplink.jsonl");
-    lab.take_down()?;
-    report.write(&out)?;
-    print!("{}", report.table());
-    progress(&format!("results (JSON Lines): {}", out.display()));
-    Ok(())
+    lab.take_down()
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use novacron_link::trace;
 
 /// Tells the user where to download bandwidth measurements of real networks.
-pub(super) const DOWNLOAD_HINT: &str = "for meaningful results, download the UDP downlink measurements (3-Thrpt-Comp/UDP/Downlink) \
+pub(crate) const DOWNLOAD_HINT: &str = "for meaningful results, download the UDP downlink measurements (3-Thrpt-Comp/UDP/Downlink) \
  of \"LEO Satellite vs. Cellular Networks\" (CoNEXT '23) from the repository \
  Starlink-Project/Satellite-vs-Cellular and run `make bench NAME=predict TRACES=DIR`";
 
@@ -17,14 +17,14 @@ const RUN_SECONDS_MIN: usize = 60;
 
 /// One bandwidth trace file: continuous recordings with one sample per second, in Mbit/s.
 #[derive(Debug)]
-pub(super) struct Trace {
-    pub(super) name: String,
+pub(crate) struct Trace {
+    pub(crate) name: String,
     training_runs: Vec<Vec<f64>>,
     test_runs: Vec<Vec<f64>>,
 }
 
 /// Loads all `.csv` traces in `dir`, sorted by name.
-pub(super) fn read(dir: &Path) -> Result<Vec<Trace>> {
+pub(crate) fn read(dir: &Path) -> Result<Vec<Trace>> {
     let entries =
         fs::read_dir(dir).with_context(|| format!("list {}; {DOWNLOAD_HINT}", dir.display()))?;
     let mut paths: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
@@ -44,7 +44,7 @@ pub(super) fn read(dir: &Path) -> Result<Vec<Trace>> {
 impl Trace {
     /// Parses a CSV bandwidth trace. Odd-numbered recordings become the training set and
     /// even-numbered ones the test set.
-    pub(super) fn parse(name: &str, text: &str) -> Result<Self> {
+    pub(crate) fn parse(name: &str, text: &str) -> Result<Self> {
         let runs: Vec<(u32, Vec<f64>)> = match text.lines().next() {
             Some(header) if header.starts_with("time,throughput") => parse_timestamped(text)?,
             _ => trace::parse(text)?.into_iter().map(|run| (run.id, run.mbps)).collect(),
@@ -60,11 +60,11 @@ impl Trace {
         Ok(Self { name: name.to_owned(), training_runs, test_runs })
     }
 
-    pub(super) fn training_runs(&self) -> &[Vec<f64>] {
+    pub(crate) fn training_runs(&self) -> &[Vec<f64>] {
         &self.training_runs
     }
 
-    pub(super) fn test_runs(&self) -> &[Vec<f64>] {
+    pub(crate) fn test_runs(&self) -> &[Vec<f64>] {
         &self.test_runs
     }
 }

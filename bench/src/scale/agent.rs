@@ -189,7 +189,10 @@ impl SimulatedAgent {
             }
             ToAgent::Acknowledged { sent, .. } => self.handle_acknowledged(sent),
             ToAgent::Vote { .. } | ToAgent::Release { .. } => {}
-            ToAgent::Members(_) | ToAgent::Traces(_) | ToAgent::LinkGrant(_) => {}
+            ToAgent::Members(_)
+            | ToAgent::Traces(_)
+            | ToAgent::LinkGrant(_)
+            | ToAgent::TransferOrders(_) => {}
         }
     }
 

@@ -1,6 +1,7 @@
 //! `novacron site`: manages sites, and shows which failures they would survive.
 
 mod credential;
+mod uplink;
 
 use novacron_api::resource::ResourceManifest;
 use novacron_api::site::SiteView;
@@ -54,6 +55,11 @@ pub(crate) enum SiteCommand {
     List,
     /// Show a site's hosts, and which failures it would survive now
     Show {
+        /// Name or ID of the site
+        site: String,
+    },
+    /// Show the transfers on a site's uplink, when they will end, and the month's traffic
+    Uplink {
         /// Name or ID of the site
         site: String,
     },
@@ -165,6 +171,7 @@ pub(crate) fn run(invocation: &Invocation, command: SiteCommand) -> CliResult {
             report(client.execute(&request)?.json()?, "updated")
         }
         SiteCommand::Credential(command) => credential::run(invocation, command),
+        SiteCommand::Uplink { site } => uplink::show(invocation, &site),
         SiteCommand::List => resource::list(invocation, "", list),
         SiteCommand::Show { site } => resource::show(invocation, &site, show),
         SiteCommand::Delete { site } => {

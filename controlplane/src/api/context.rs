@@ -28,6 +28,7 @@ use crate::federation::Federation;
 use crate::peers::PeerSessions;
 use crate::pki::AuthorityStore;
 use crate::secrets::Keyring;
+use crate::site_queues::SiteQueues;
 use crate::tasks::LeaderTasks;
 use crate::telemetry::Telemetry;
 use crate::telemetry::export::{Exporter, RequestCounts};
@@ -55,6 +56,7 @@ pub struct ApiContext {
     pub limits: LimitsConfig,
     pub requests: Arc<RequestCounts>,
     pub authority: AuthorityStore,
+    pub site_queues: SiteQueues,
     /// This member's endpoint, if failure drills are enabled.
     pub drill_endpoint: Option<Endpoint>,
 }

@@ -50,6 +50,7 @@ use crate::rpc::sessions::{ClusterInfo, MetricsServices, SessionServer};
 use crate::rpc::site_links::SiteLinks;
 use crate::secrets::identity_files;
 use crate::secrets::{Keyring, KeyringError};
+use crate::site_queues::SiteQueues;
 use crate::tasks::LeaderTasks;
 use crate::tasks::alert::AlertService;
 use crate::tasks::forecast::ForecastService;
@@ -171,7 +172,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         None => None,
     };
 
-    let peers = PeerSessions::default();
+    let (peers, site_queues) = (PeerSessions::default(), SiteQueues::default());
     let mesh = RaftMesh::new(own, peers.clone());
     let (raft, mut driver_task) = start_driver(&config, own, store, &mesh, &raft_runtime)?;
     let cluster = ClusterHandle::new(raft.clone(), peers.clone(), clock);
@@ -243,6 +244,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         cluster_info: ClusterInfo::follow(cluster.clone(), peers.clone()),
         bandwidth_profiles: bandwidth_profiles.clone(),
         site_links: SiteLinks::default(),
+        site_queues: site_queues.clone(),
         mesh,
         runtime: Runtime::current(),
         raft_runtime,
@@ -372,6 +374,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let reaches_cluster = move |peer| cluster_links.status(peer).reachable;
     exporter.sample_member(telemetry.clone(), Arc::clone(&requests), reaches_cluster);
     let context = ApiContext {
+        site_queues,
         tasks: tasks.clone(),
         federation: federation.clone(),
         drill_endpoint,

@@ -48,6 +48,7 @@ use crate::rpc::repository_relay::RepositoryRelay;
 use crate::rpc::site_links::SiteLinks;
 use crate::rpc::witness::Witness;
 use crate::secrets::Keyring;
+use crate::site_queues::SiteQueues;
 use crate::tasks::upgrade::UpgradeService;
 use crate::telemetry::Telemetry;
 use crate::telemetry::export::Exporter;
@@ -85,6 +86,7 @@ pub struct SessionServer {
     pub cluster_info: watch::Receiver<ClusterInfo>,
     pub bandwidth_profiles: BandwidthProfiles,
     pub site_links: SiteLinks,
+    pub site_queues: SiteQueues,
     pub mesh: RaftMesh,
     /// This member's endpoint, if failure drills are enabled.
     pub drill_endpoint: Option<Endpoint>,
@@ -275,6 +277,17 @@ impl SessionServer {
                     {
                         // A host that gets no response falls back to an equal share.
                         let _ = session.try_send(TrafficClass::Command, &ToAgent::LinkGrant(grant));
+                    }
+                    continue;
+                }
+                Ok(FromAgent::Transfers(reports)) => {
+                    let time = (clock::since_boot(), self.admission.clock.timestamp());
+                    let orders =
+                        self.site_queues.handle_report(time, &self.cluster.state(), host, reports);
+                    // Without orders, a host's transfers share the uplink equally.
+                    if !orders.is_empty() {
+                        let _ = session
+                            .try_send(TrafficClass::Command, &ToAgent::TransferOrders(orders));
                     }
                     continue;
                 }
@@ -479,6 +492,9 @@ impl SessionServer {
             (CallRequest::Telemetry(request), _) => {
                 return Box::pin(self.handle_telemetry(session, call, request)).await;
             }
+            (CallRequest::SiteQueue { site }, Peer::Member(_)) => CallResponse::SiteQueue(
+                self.site_queues.describe(clock::since_boot(), &self.cluster.state(), &site),
+            ),
             (CallRequest::StateDigests, Peer::Member(_)) => {
                 CallResponse::StateDigests(self.raft.metrics().digests.list())
             }

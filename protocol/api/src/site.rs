@@ -1,8 +1,11 @@
 //! Sites.
 
-use novacron_protocol::ObjectId;
+use std::collections::BTreeMap;
+
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::site::status::SiteStatus;
+use novacron_protocol::site::transfer::SiteQueue;
+use novacron_protocol::{ByteCount, ObjectId, UtcTime};
 use serde::{Deserialize, Serialize};
 
 use crate::resource::ResourceMeta;
@@ -14,4 +17,15 @@ pub struct SiteView {
     pub meta: ResourceMeta<ObjectId>,
     pub spec: SiteSpec,
     pub status: SiteStatus,
+}
+
+/// The transfers on a site's uplink, and its traffic in the current month.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SiteUplinkView {
+    pub queue: SiteQueue,
+    /// The start of the month: on the day on which the site's quota renews, or else on the first.
+    pub since: UtcTime,
+    /// Bytes in both directions by class of transfer. `other` is telemetry, commands, consoles and the
+    /// packet headers of transfers through the members.
+    pub traffic: BTreeMap<String, ByteCount>,
 }

@@ -22,6 +22,7 @@ use crate::network::{NetworkHealth, NetworkReport};
 use crate::scheduling::cloud::{CloudOffer, OFFER_ENTRIES_MAX};
 use crate::scheduling::dedicated::DedicatedInventory;
 use crate::site::register::{Proposal, Register};
+use crate::site::transfer::{HOST_TRANSFERS_MAX, TransferOrder, TransferReport};
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::LocalOverride;
 use crate::wire::join::MemberAddress;
@@ -51,6 +52,8 @@ pub enum FromAgent {
     LinkDemand(LinkDemand),
     /// Asks for the control plane's vote as a witness, in traffic class `lease`.
     Propose(Box<Proposal>),
+    /// Tells the leader of the host's transfers on its uplink, in traffic class `command`.
+    Transfers(Vec<TransferReport>),
 }
 
 /// Error decoding or validating an agent's message.
@@ -79,6 +82,7 @@ impl FromAgent {
         let message: Self = codec::decode(bytes, FRAME_BYTES_MAX)?;
         match &message {
             Self::Heartbeat(_) | Self::LinkDemand(_) => {}
+            Self::Transfers(all) => check_count("transfers", all.len(), HOST_TRANSFERS_MAX)?,
             Self::Inventory(inventory) => check_inventory(inventory)?,
             Self::Propose(proposal) if proposal.is_valid() => {}
             Self::Propose(_) => return Err(FromAgentError::Site),
@@ -257,6 +261,8 @@ pub enum ToAgent {
     /// Asks the agent to have the site release the VMs of `host`, whose lease is revoked; see
     /// [`LeaseStatus::Released`](crate::site::register::LeaseStatus::Released).
     Release { host: HostId, generation: Generation },
+    /// Answers [`FromAgent::Transfers`].
+    TransferOrders(Vec<TransferOrder>),
 }
 
 /// Maximum interval between the heartbeats of a host in a small fleet.

@@ -56,7 +56,7 @@ authority! {
         Inventory => Members, "Its own capacity, address, volumes, trash and pools. Its labels, and the volumes of other sites, have no effect";
         Report => Members, "The state of its own VMs, and the leases and takeovers of its site";
         Replicas => Members, "The state of the replicas that it sends or stores";
-        LinkDemand => Members, "Its share of its site's bandwidth cap";
+        LinkDemand | Transfers => Members, "Its share of its site's uplink";
         Propose => Members, "A vote on its own lease, or on one that it votes on";
     }
     CallRequest {
@@ -80,11 +80,12 @@ authority! {
             "The disks, memory and virtual hardware of the VM that it is migrating to that host";
         Replica | ReplicaBase | ReplicaFile | CommitReplica => Hosts, "The replica that it sends to that host";
         ImageChunk => Hosts, "An image file whose digest it knows";
+        ShareUplink => Hosts, "An entry in the queue of that host's uplink, and the rate that it gets there";
         BandwidthProbe => Hosts, "Nothing; the data is discarded";
         Propose | InstallSnapshot | SnapshotOffset | TransferLeadership | StateDigests | Keys | StoreRootKeys | Trust
             | AuditProgress | AuditBlock | Federation | Upgrade | InjectFault | Maintenance | HostState | Domains | Adopt
             | Volume | Snapshots | Console | ConsoleTail | Screenshot | Guest | GuestAccess | Export | Migration
             | ProbeMigration | BackupFiles | BackupProgress | CopyProgress | Power | ShutDownHost | Relayed
-            | Forward => Nobody, "Nothing";
+            | Forward | SiteQueue => Nobody, "Nothing";
     }
 }

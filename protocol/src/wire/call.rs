@@ -21,6 +21,7 @@ use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
 use crate::power::{BmcAccess, HostPower, PowerAction};
 use crate::schedule::RunReport;
+use crate::site::transfer::{SiteQueue, TransferClass};
 use crate::storage::export::ExportFile;
 use crate::storage::missing::DiskIds;
 use crate::storage::replica::{ReplicaFile, ReplicaVersion, ReplicatedDisks};
@@ -217,6 +218,11 @@ pub enum CallRequest {
     /// Asks the leader to pass the encoded `request` on to `host`. The rest of the stream belongs to
     /// that call. The response is `NotConnected` if the leader has no session with the host.
     Forward { host: HostId, request: Vec<u8> },
+    /// Announces a transfer on this session from a host of `site`. If it crosses the callee's uplink, the
+    /// response is `Done`, and the callee's limits follow as big-endian `u64` in bit/s, with 0 for none.
+    ShareUplink { site: String, class: TransferClass, vm: VmId },
+    /// Asks the leader for the transfers on a site's uplink. Only members may ask.
+    SiteQueue { site: String },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -313,6 +319,8 @@ pub enum CallResponse {
     RepositoryKey(DerivedKey),
     /// The member has no session with the host for which the request is meant.
     NotConnected,
+    /// The response to [`CallRequest::SiteQueue`].
+    SiteQueue(SiteQueue),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -22,6 +22,9 @@ use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
 use novacron_protocol::power::{BmcAccess, BmcPassword, HostPower, PowerAction};
+use novacron_protocol::site::transfer::{
+    TransferClass, TransferDirection, TransferOrder, TransferReport,
+};
 use novacron_protocol::storage::copy::CopyProgress;
 use novacron_protocol::storage::export::ExportFile;
 use novacron_protocol::storage::image::{FileRole, ImageManifest};
@@ -272,6 +275,15 @@ samples!(from_agent: FromAgent {
         generation: Generation(7),
         vms: vec![observed(VmState::Running, ""), observed(VmState::Failed, "no such image")],
         overrides: vec![(vm(), local_override())], site: site::report() }),
+    "transfers": FromAgent::Transfers(_) => FromAgent::Transfers(vec![TransferReport {
+        id: 1,
+        class: TransferClass::Backup,
+        direction: TransferDirection::Upload,
+        vm: Some(vm()),
+        remaining: Some(ByteCount(4_000)),
+        due_in: None,
+        rate: novacron_protocol::Bitrate(8_000),
+    }]),
     "link-demand": FromAgent::LinkDemand(_) => FromAgent::LinkDemand(LinkDemand {
         wanted_ppm: [1_000_000, 200],
         usage: [PeriodUsage { start: Timestamp(86_400_000), used: ByteCount(4_000) }; 2],
@@ -308,6 +320,8 @@ samples!(to_agent: ToAgent {
         host: site::record().host,
         generation: Generation(7),
     },
+    "transfer-orders": ToAgent::TransferOrders(_) =>
+        ToAgent::TransferOrders(vec![TransferOrder { id: 1, rate_max: None, is_late: true }]),
     "link-grant": ToAgent::LinkGrant(_) => ToAgent::LinkGrant(LinkGrant {
         share_ppm: [500_000, 10_000],
         hosts: 3,
@@ -601,6 +615,9 @@ samples!(request: CallRequest {
     "storage-keys": CallRequest::StorageKeys => CallRequest::StorageKeys,
     "unlock-key": CallRequest::UnlockKey => CallRequest::UnlockKey,
     "relay": CallRequest::Relay { .. } => CallRequest::Relay { to: host() },
+    "share-uplink": CallRequest::ShareUplink { .. } =>
+        CallRequest::ShareUplink { site: "shop".to_owned(), class: TransferClass::Replica, vm: vm() },
+    "site-queue": CallRequest::SiteQueue { .. } => CallRequest::SiteQueue { site: "shop".to_owned() },
     "relayed": CallRequest::Relayed => CallRequest::Relayed,
     "forward": CallRequest::Forward { .. } => CallRequest::Forward { host: host(), request: vec![1] },
     "repository-key": CallRequest::RepositoryKey { .. } =>
@@ -779,6 +796,7 @@ samples!(response: CallResponse {
         os: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }),
+    "site-queue": CallResponse::SiteQueue(_) => CallResponse::SiteQueue(Default::default()),
     "not-connected": CallResponse::NotConnected => CallResponse::NotConnected,
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),

@@ -288,6 +288,7 @@ impl Machine {
             ToAgent::Members(_)
             | ToAgent::Traces(_)
             | ToAgent::LinkGrant(_)
+            | ToAgent::TransferOrders(_)
             | ToAgent::Reconnect(_) => {}
         }
     }

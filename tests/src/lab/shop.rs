@@ -86,7 +86,7 @@ impl Shop {
             "type filter hook forward priority 10; iifname lan oifname lan accept; counter;";
         self.shell(&format!(
             "for timer in /proc/sys/net/netfilter/nf_conntrack_udp_timeout*; do echo 30 >$timer; done
-             nft 'table ip meter {{ chain uplink {{ {chain} }}; }}'"
+             nft 'table ip usage {{ chain uplink {{ {chain} }}; }}'"
         ))
     }
 
@@ -95,7 +95,7 @@ impl Shop {
     /// # Errors
     /// If `nft` fails.
     pub fn uplink_bytes(&self) -> Result<u64> {
-        let list = ["netns", "exec", self.router.name(), "nft", "list", "table", "ip", "meter"];
+        let list = ["netns", "exec", self.router.name(), "nft", "list", "table", "ip", "usage"];
         let rules = process::run("ip", &list)?;
         Ok(rules
             .split_whitespace()

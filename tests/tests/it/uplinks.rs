@@ -3,6 +3,7 @@
 mod diagnosis;
 mod metered;
 mod proxy;
+mod queue;
 mod relay;
 
 use std::time::Duration;

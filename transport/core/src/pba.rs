@@ -29,6 +29,7 @@ mod mixture;
 mod prediction;
 mod profile;
 mod quantiles;
+mod queue;
 mod quota;
 mod seconds;
 mod site;
@@ -43,6 +44,7 @@ pub use division::{demand, divide};
 pub use experts::{EXPERTS, ForecastMethod};
 pub use prediction::{Prediction, PredictionBasis, TypicalBandwidth};
 pub use profile::{BandwidthProfile, ProfileError, SITE_BYTES_MAX};
+pub use queue::{PendingTransfer, TransferPlan, TransferQueue};
 pub use quota::{QuotaMeter, RemainingQuota};
 pub use site::{HostShare, SiteAllocator};
 

@@ -47,6 +47,8 @@ pub(crate) const PACKET_BYTES_MAX: u16 = 32_000;
 pub(crate) enum TunnelMode {
     Tls,
     Plain,
+    /// Like `Tls`, in a channel of another session.
+    Relay,
 }
 
 impl TunnelMode {
@@ -58,7 +60,7 @@ impl TunnelMode {
     /// often.
     pub(super) const fn queue_bytes_max(self) -> usize {
         match self {
-            Self::Tls => 64 << 10,
+            Self::Tls | Self::Relay => 64 << 10,
             Self::Plain => 256 << 10,
         }
     }
@@ -99,6 +101,7 @@ pub(super) enum TunnelStream {
 pub struct TunnelPipe {
     pub(super) stream: Box<dyn Duplex>,
     pub(super) next_hop: SocketAddr,
+    pub(super) mode: TunnelMode,
 }
 
 impl TunnelPipe {
@@ -110,7 +113,12 @@ impl TunnelPipe {
     ) -> Self {
         let reader = StreamReader::new(Box::pin(received));
         let writer = SinkWriter::new(CopyToBytes::new(Box::pin(sent)));
-        Self { stream: Box::new(tokio::io::join(reader, writer)), next_hop }
+        Self { stream: Box::new(tokio::io::join(reader, writer)), next_hop, mode: TunnelMode::Tls }
+    }
+
+    /// Marks the pipe as a channel of another session.
+    pub(crate) fn relayed(self) -> Self {
+        Self { mode: TunnelMode::Relay, ..self }
     }
 }
 
@@ -126,6 +134,10 @@ impl Tunnel {
     /// The other end of the TCP connection.
     pub(super) fn peer(&self) -> SocketAddr {
         self.peer
+    }
+
+    pub(super) fn is_relay(&self) -> bool {
+        self.mode == TunnelMode::Relay
     }
 
     pub(super) fn is_fast_path(&self) -> bool {

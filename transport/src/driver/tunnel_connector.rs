@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use super::router::is_synthetic;
 use super::tunnel::{
-    ALPN_TUNNEL, FAST_PATH_PREAMBLE, TunnelMode, TunnelPipe, TunnelStream, configure_socket,
+    ALPN_TUNNEL, FAST_PATH_PREAMBLE, Tunnel, TunnelMode, TunnelPipe, TunnelStream, configure_socket,
 };
 
 /// TCP segment size of tunnels across the internet. It fits into IPv6's minimum MTU with room for a
@@ -115,27 +115,27 @@ impl TunnelConnector {
         }
     }
 
-    /// Opens a tunnel in `mode`. Also returns the address at the other end of the TCP connection.
-    pub(super) async fn open(&self, mode: TunnelMode) -> io::Result<(TunnelStream, SocketAddr)> {
+    /// Opens a tunnel in `mode`.
+    pub(super) async fn open(&self, mode: TunnelMode) -> io::Result<(TunnelStream, Tunnel)> {
         if let Some(route) = &self.route {
             let first = route.first.lock().take();
             let pipe = match first {
                 Some(pipe) => pipe,
                 None => (route.reopen)().await?,
             };
-            return Ok((TunnelStream::Tls(pipe.stream), pipe.next_hop));
+            return Ok((TunnelStream::Tls(pipe.stream), Tunnel::new(pipe.next_hop, pipe.mode)));
         }
         if mode == TunnelMode::Plain {
             let mut stream = TcpStream::connect(self.addr).await?;
             configure_socket(&stream, mode)?;
             stream.write_all(FAST_PATH_PREAMBLE).await?;
-            return Ok((TunnelStream::Plain(stream), self.addr));
+            return Ok((TunnelStream::Plain(stream), Tunnel::new(self.addr, mode)));
         }
         let stream = connect_tcp(self.addr, SEGMENT_BYTES).await?;
         configure_socket(&stream, mode)?;
         let name = ServerName::IpAddress(self.addr.ip().into());
         let stream = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream).await?;
-        Ok((TunnelStream::Tls(Box::new(stream)), self.addr))
+        Ok((TunnelStream::Tls(Box::new(stream)), Tunnel::new(self.addr, mode)))
     }
 }
 

@@ -55,7 +55,7 @@ impl Channel {
         let sent = sink::unfold(self.writer, |mut writer, chunk| async {
             writer.write(chunk).await.map(|()| writer).map_err(io::Error::other)
         });
-        TunnelPipe::new(next_hop, received, sent)
+        TunnelPipe::new(next_hop, received, sent).relayed()
     }
 }
 

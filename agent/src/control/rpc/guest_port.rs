@@ -13,7 +13,7 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use super::RpcHandler;
+use super::{LoopQuery, RpcHandler};
 
 /// Leaves time to respond within the caller's timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +37,13 @@ impl RpcHandler {
         port: u16,
     ) -> Result<UnixStream, CallRejection> {
         let definition = self.call(move |hypervisor| hypervisor.live_definition(vm)).await?;
-        let addresses = self.call_slow(move |hypervisor| hypervisor.addresses(vm)).await?;
+        let vms = self.query_loop(LoopQuery::HostState).await?.desired.vms;
+        let ports = vms.into_iter().filter(|it| it.id == vm).flat_map(|it| it.ports);
+        // The hypervisor does not know the leases of managed networks.
+        let mut addresses = Vec::from_iter(ports.flat_map(|it| it.addresses));
+        if !addresses.iter().any(IpAddr::is_ipv4) {
+            addresses = self.call_slow(move |hypervisor| hypervisor.addresses(vm)).await?;
+        }
         let nics = bridged_nics(&definition.unwrap_or_default());
         let addresses = Vec::from_iter(addresses.into_iter().filter_map(|address| match address {
             IpAddr::V4(address) => Some(address),

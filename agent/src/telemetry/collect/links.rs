@@ -4,25 +4,33 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use novacron_agent_core::telemetry::Readings;
-use novacron_protocol::Bitrate;
+use novacron_protocol::{Bitrate, ByteCount};
 use novacron_transport::Links;
+
+use crate::transfers::Transfers;
 
 pub(super) struct LinkReader {
     links: Arc<Links>,
+    transfers: Transfers,
+    /// Bytes in both directions at the previous reading, by session id.
+    bytes: BTreeMap<u64, u64>,
     /// Sent and lost packets at the previous reading, by session id.
     packets: BTreeMap<u64, (u64, u64)>,
 }
 
 impl LinkReader {
-    pub(super) fn new(links: Arc<Links>) -> Self {
-        Self { links, packets: BTreeMap::new() }
+    pub(super) fn new(links: Arc<Links>, transfers: Transfers) -> Self {
+        Self { links, transfers, bytes: BTreeMap::new(), packets: BTreeMap::new() }
     }
 
     pub(super) fn read(&mut self) -> Vec<Readings> {
         let previous = std::mem::take(&mut self.packets);
-        let mut all = Vec::new();
+        let (mut all, bytes_before, mut traffic) = (Vec::new(), std::mem::take(&mut self.bytes), 0);
         for (member, session) in self.links.sessions() {
             let (member, id, stats) = (member.to_string(), session.stable_id(), session.stats());
+            let bytes = stats.ip_bytes.iter().sum();
+            self.bytes.insert(id, bytes);
+            traffic += bytes - bytes_before.get(&id).unwrap_or(&0);
             let mut readings = Readings::of_run(id);
             readings.gauge("novacron_link_rtt_seconds", &[&member], stats.rtt.as_secs_f64());
             for (name, rate) in [
@@ -50,6 +58,7 @@ impl LinkReader {
             }
             all.push(readings);
         }
+        all.push(self.transfers.read_metrics(ByteCount(traffic)));
         all
     }
 }

@@ -661,7 +661,7 @@ impl Vm {
     }
 
     /// Returns the VM's assigned host and, during a migration, the other host involved.
-    pub(crate) fn hosts(&self) -> impl Iterator<Item = HostId> + use<> {
+    pub fn hosts(&self) -> impl Iterator<Item = HostId> + use<> {
         self.status
             .host
             .into_iter()

@@ -128,10 +128,18 @@ impl State {
         vms.filter_map(move |vm| Some((vm, self.age_beyond_rpo(vm, at)?)))
     }
 
+    /// The time by which `vm` needs a new backup to meet its recovery point objective.
+    pub fn backup_deadline(&self, vm: &Vm) -> Option<Timestamp> {
+        Some(self.protected_at(vm) + vm.spec.rpo?.0)
+    }
+
+    fn protected_at(&self, vm: &Vm) -> Timestamp {
+        self.latest_backup(vm.meta.id).map_or(vm.meta.created_at, Backup::credible_time)
+    }
+
     fn age_beyond_rpo(&self, vm: &Vm, at: Timestamp) -> Option<Millis> {
         let objective = vm.spec.rpo.filter(|_| vm.status.restore.is_none())?.0;
-        let age =
-            at - self.latest_backup(vm.meta.id).map_or(vm.meta.created_at, Backup::credible_time);
+        let age = at - self.protected_at(vm);
         (age > objective).then_some(age)
     }
 

@@ -1,28 +1,82 @@
 //! Handlers for `/sites`.
 
-use novacron_api::site::SiteView;
+use novacron_api::site::{SiteUplinkView, SiteView};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::site::Site;
-use novacron_protocol::ObjectId;
+use novacron_daemon::clock;
 use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::metrics::query::{
+    Aggregation, LabelMatcher, QueryRange, ResultSeries, SeriesQuery, WindowFunction,
+};
 use novacron_protocol::site::SiteSpec;
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::{ByteCount, ObjectId, UtcTime};
 use novacron_transport::pba::BandwidthCaps;
 use uuid::Uuid;
 
+use super::metrics::{origin_of, problem};
 use super::view;
 use crate::api::context::Api;
 use crate::api::crud::{self, ApiKind, Creatable, NewObject, Updatable};
-use crate::api::http::ApiError;
-use crate::api::routes::RouteGroup;
+use crate::api::find;
+use crate::api::http::problem::unexpected_response;
+use crate::api::http::{ApiError, ApiResponse, ApiResult};
+use crate::api::request::RequestContext;
+use crate::api::routes::{RouteGroup, routes};
+use crate::peers::PeerError;
+use crate::site_queues::caps_of;
+use crate::telemetry::query::QueryScope;
 
 pub(super) fn group() -> RouteGroup {
-    crud::group::<SiteSpec>().with([
-        crud::list::<SiteSpec>(),
-        crud::get::<SiteSpec>(),
-        crud::create::<SiteSpec>(),
-        crud::update::<SiteSpec>(),
-        crud::delete::<SiteSpec>(),
-    ])
+    crud::group::<SiteSpec>()
+        .with([
+            crud::list::<SiteSpec>(),
+            crud::get::<SiteSpec>(),
+            crud::create::<SiteSpec>(),
+            crud::update::<SiteSpec>(),
+            crud::delete::<SiteSpec>(),
+        ])
+        .with(routes![uplink])
+}
+
+/// Show the transfers on a site's uplink, and its traffic in the current month.
+#[utoipa::path(get, path = "/api/v1/sites/{site}/uplink",
+    responses((status = 200, description = "The queue and the traffic", body = SiteUplinkView)))]
+async fn uplink(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    let site = find::object::<SiteSpec>(&read.state, ctx.project(), &ctx.target)?;
+    let (name, now) = (site.meta.name.to_string(), ctx.api.telemetry.now());
+    let queue = match ctx.api.peers.leader_session() {
+        Some(leader) => {
+            let called = leader
+                .call(TrafficClass::Command, &CallRequest::SiteQueue { site: name.clone() })
+                .await;
+            match called.map_err(PeerError::from)?.0 {
+                CallResponse::SiteQueue(queue) => queue,
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+        None => ctx.api.site_queues.describe(clock::since_boot(), &read.state, &name),
+    };
+    let since = UtcTime(caps_of(&site.spec, now).month_start(now));
+    let query = SeriesQuery {
+        matchers: vec![LabelMatcher::is("site", name)],
+        aggregate: Some(Aggregation::Sum),
+        group_by: vec!["class".to_owned()],
+        ..SeriesQuery::new("novacron_link_traffic_bytes", WindowFunction::Sum)
+    };
+    let range = QueryRange { start: since, end: UtcTime(now), step_ms: None };
+    let result = ctx
+        .api
+        .queries
+        .run_from(origin_of(&ctx, &read.state), &query, &range, &QueryScope::All)
+        .await;
+    let total = |mut series: ResultSeries| {
+        Some((series.labels.remove("class")?, ByteCount(series.values.pop()?? as u64)))
+    };
+    let traffic = result.map_err(problem)?.series.into_iter().filter_map(total).collect();
+    Ok(ApiResponse::ok(&SiteUplinkView { queue, since, traffic }).read_from(&read))
 }
 
 impl ApiKind for SiteSpec {

@@ -206,6 +206,7 @@ impl TestMember {
             clock,
         };
         let router = api::router(ApiContext {
+            site_queues: Default::default(),
             tasks: LeaderTasks::default(),
             federation: federation.clone(),
             drill_endpoint: None,

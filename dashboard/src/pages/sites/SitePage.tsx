@@ -7,6 +7,7 @@ import { paths } from "~/lib/paths";
 import { Badge, Button, Card, Labels, Loaded, Notice, Page, Properties, StateBadge } from "~/ui";
 import { SiteCredentials } from "./SiteCredentials";
 import { SiteHosts } from "./SiteHosts";
+import { SiteUplink } from "./SiteUplink";
 import { SiteVms } from "./SiteVms";
 import { POLLING, SITE_PATH, type Site } from "./sites";
 import { failureOutcomes } from "./survival";
@@ -90,6 +91,7 @@ export default function SitePage() {
             </div>
             <SiteHosts site={site} />
             <SiteVms key={site.id} site={site.name} />
+            <SiteUplink site={site.name} />
             {can("read", "join-tokens") && <SiteCredentials site={site.name} />}
           </>
         )}

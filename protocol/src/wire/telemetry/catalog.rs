@@ -181,6 +181,18 @@ pub const ALL: &[CatalogEntry] = &[
         "Outgoing packets dropped at a VM NIC",
     ),
     entry(
+        "novacron_link_traffic_bytes",
+        &["class"],
+        0,
+        "Bytes on the uplink in both directions since the previous sample",
+    ),
+    entry(
+        "novacron_link_late_transfers",
+        &[],
+        0,
+        "Transfers on the uplink that are expected to miss their deadline",
+    ),
+    entry(
         "novacron_link_quota_used_ratio",
         &[],
         3,

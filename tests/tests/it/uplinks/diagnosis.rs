@@ -49,7 +49,7 @@ fn check_names_a_black_hole_a_spent_budget_a_portal_and_broken_dns() -> Result<(
         let findings = lab.hosts[0].check(&[])?;
         ensure!(findings.contains("answers over UDP") && !findings.contains("MTU"), "{findings}");
 
-        lab.cli().run_line("site create shop --metered --link-caps 1kB/month")?;
+        lab.cli().run_line("site edit shop --metered --link-caps 1kB/month")?;
         await_finding(lab, "data budget is spent")?;
         wait::for_true("the alert", LIMIT, || {
             Ok(lab.cli().run_line("alert list")?.contains("link-quota"))

@@ -75,6 +75,11 @@ impl BandwidthCaps {
         self.per_day
     }
 
+    /// Returns the start of the billing month that contains `at`.
+    pub fn month_start(&self, at: Timestamp) -> Timestamp {
+        self.local(at).month(self.per_month.map_or(1, |month| month.first_day)).0
+    }
+
     pub(super) fn per_month(&self) -> Option<MonthlyVolume> {
         self.per_month
     }

@@ -27,26 +27,26 @@ impl ConnectionShared {
     async fn run_tunnel(self: Arc<Self>, connector: TunnelConnector, mode: TunnelMode) {
         let addr = connector.addr;
         let opened = tokio::time::timeout(OPEN_TIMEOUT, connector.open(mode)).await;
-        let (stream, next_hop) =
-            match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(stream) => stream,
-                Err(error) => {
-                    tracing::debug!(to = %addr, ?mode, "cannot open TCP tunnel: {error}");
-                    return self.with(|state| state.handle_no_tunnel(Instant::now()));
-                }
-            };
+        let (stream, tunnel) = match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::debug!(to = %addr, ?mode, "cannot open TCP tunnel: {error}");
+                return self.with(|state| state.handle_no_tunnel(Instant::now()));
+            }
+        };
         // A late tunnel of an abandoned attempt would displace that of its successor.
         if self.lock().error.is_some() {
             return;
         }
-        let tunnel = Arc::new(Tunnel::new(next_hop, mode));
+        let tunnel = Arc::new(tunnel);
         self.endpoint.router().add_tunnel(addr, Arc::clone(&tunnel));
         if self.with(|state| state.handle_tunnel_opened(Instant::now(), &tunnel)) {
             let why = match mode {
-                TunnelMode::Tls => "no response over UDP",
+                TunnelMode::Tls | TunnelMode::Relay => "no response over UDP",
                 TunnelMode::Plain => "the peer is nearby and TCP uses less CPU",
             };
-            tracing::info!(to = %next_hop, "switching to TCP: {why}");
+            tracing::info!(to = %tunnel.peer(), "switching to TCP: {why}");
             let arrived = |packets| self.endpoint.route_tunnelled(addr, packets);
             if let Err(error) = tunnel.run(stream, arrived).await {
                 tracing::debug!(to = %addr, "TCP tunnel closed: {error}");

@@ -130,6 +130,11 @@ impl QuicConnection {
         self.shared().endpoint.router().real_address(remote)
     }
 
+    pub(crate) fn is_relayed(&self) -> bool {
+        let remote = self.shared().lock().quic.remote_address();
+        self.shared().endpoint.router().tunnel(remote).is_some_and(|tunnel| tunnel.is_relay())
+    }
+
     pub(crate) fn side(&self) -> Side {
         self.shared().lock().quic.side()
     }

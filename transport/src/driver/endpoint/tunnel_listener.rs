@@ -64,9 +64,7 @@ pub(super) async fn serve_pipe(endpoint: Arc<EndpointShared>, pipe: TunnelPipe) 
     let Some(_slot) = permit.and_then(|permit| counts.admit(from, permit)) else {
         return tracing::debug!(%from, "rejected tunnel: too many are open");
     };
-    if let Err(error) =
-        carry(&endpoint, TunnelMode::Tls, TunnelStream::Tls(pipe.stream), from).await
-    {
+    if let Err(error) = carry(&endpoint, pipe.mode, TunnelStream::Tls(pipe.stream), from).await {
         tracing::debug!(%from, "tunnel closed: {error}");
     }
 }

@@ -84,6 +84,7 @@ fn cluster_rules() -> Vec<Row> {
     let loss = above(worst_link("link_loss_ratio"), None, 0.05);
     let rtt = above(worst_link("link_rtt_seconds"), None, 1.0);
     let quota = above(worst_link("link_quota_used_ratio"), None, 0.8);
+    let late = above(worst_link("link_late_transfers"), None, 0.5);
     let changes = over(query("member_leader_changes_total", Rate), 15);
     let changes = SeriesQuery { aggregate: Some(Aggregation::Max), ..changes };
     let changes = above(changes, None, 3.5 / 900.0);
@@ -102,6 +103,13 @@ fn cluster_rules() -> Vec<Row> {
         ("link-loss", Warning, 15, "The host's DWCP link is losing packets", loss),
         ("link-rtt", Warning, 15, "The host's DWCP link has a long round-trip time", rtt),
         ("link-quota", Warning, 0, "The site's monthly data quota is running out", quota),
+        (
+            "link-deadline",
+            Warning,
+            5,
+            "The uplink is too slow for a replica, backup or upgrade",
+            late,
+        ),
         ("leader-changes", Warning, 10, "The Raft leader changes often", changes),
         ("api-errors", Critical, 2, "The API is using up its error budget", burn),
         ("telemetry-errors", Warning, 5, "The member is discarding samples", lost),

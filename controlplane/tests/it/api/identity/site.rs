@@ -112,6 +112,7 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     GET /repositories/{repository}
     GET /sites
     GET /sites/{site}
+    GET /sites/{site}/uplink
     GET /vm-search
     GET /vms
     GET /vms/{vm}
@@ -135,6 +136,7 @@ fn a_role_in_a_site_opens_only_these_routes_and_nothing_of_another_site() {
     PUT /vms/{vm}/spec
     POST /vms/{vm}/start
     POST /vms/{vm}/stop
+    GET /vms/{vm}/tcp
     GET /vms/{vm}/vnc
     ");
 }

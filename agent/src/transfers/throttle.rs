@@ -19,18 +19,18 @@ const BYTES_PER_HEADER_BYTE: u64 = 27;
 
 /// Rate limiters for `[upload, download]`, shared by all repositories. Unlimited by default.
 #[derive(Debug, Default)]
-pub struct LinkThrottle([Mutex<RateLimiter>; 2]);
+pub(crate) struct LinkThrottle([Mutex<RateLimiter>; 2]);
 
 #[derive(Debug, Default)]
-struct RateLimiter {
-    limit: Option<Bitrate>,
+pub(super) struct RateLimiter {
+    pub(super) limit: Option<Bitrate>,
     reserved_until: Duration,
-    transferred: ByteCount,
+    pub(super) transferred: ByteCount,
 }
 
 impl LinkThrottle {
     /// Returns the hook for a remote object store. It blocks until the bytes may be transferred.
-    pub fn hook(self: &Arc<Self>) -> Throttle {
+    pub(crate) fn hook(self: &Arc<Self>) -> Throttle {
         let this = Arc::clone(self);
         Arc::new(move |direction: Direction, bytes: usize| {
             let limiter = match direction {
@@ -46,12 +46,12 @@ impl LinkThrottle {
     }
 
     /// Returns the bytes transferred since the last call, as `[upload, download]`.
-    pub(super) fn take_transferred(&self) -> [ByteCount; 2] {
+    pub(crate) fn take_transferred(&self) -> [ByteCount; 2] {
         self.0.each_ref().map(|limiter| std::mem::take(&mut limiter.lock().transferred))
     }
 
     /// Sets the limits for `[upload, download]`.
-    pub(super) fn set_limits(&self, limits: [Option<Bitrate>; 2]) {
+    pub(crate) fn set_limits(&self, limits: [Option<Bitrate>; 2]) {
         for (limiter, limit) in self.0.iter().zip(limits) {
             limiter.lock().limit = limit;
         }
@@ -60,7 +60,7 @@ impl LinkThrottle {
 
 impl RateLimiter {
     /// Takes up to one slice from `remaining`, and returns the time to wait for it.
-    fn reserve(&mut self, now: Duration, remaining: &mut ByteCount) -> Duration {
+    pub(super) fn reserve(&mut self, now: Duration, remaining: &mut ByteCount) -> Duration {
         let Some(limit) = self.limit else {
             self.transferred += std::mem::take(remaining);
             return Duration::ZERO;
