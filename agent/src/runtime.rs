@@ -57,7 +57,7 @@ use novacron_protocol::{Generation, HostId, MemberId, Millis, Name, VmId};
 use novacron_repository::access::{StepServer, StoreClient};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
-use novacron_transport::{Identity, IdentityStore};
+use novacron_transport::{AllMembersGuard, Identity, IdentityStore};
 use replica_tracker::ReplicationTracker;
 use reporter::Reporter;
 use schedules::{ScheduleRunner, VmActions};
@@ -381,6 +381,7 @@ pub async fn run_with(
         usage: collector.usage(),
         reporter: Reporter::default(),
         heartbeat_timer: HeartbeatTimer::default(),
+        leader_search: None,
         samples: samples.clone(),
         link: None,
         throttle,
@@ -454,6 +455,7 @@ struct Agent {
     usage: SharedUsage,
     reporter: Reporter,
     heartbeat_timer: HeartbeatTimer,
+    leader_search: Option<AllMembersGuard>,
     samples: SampleSender,
     site_peers: SitePeers,
     site_rx: mpsc::Receiver<(HostId, SiteMessage)>,

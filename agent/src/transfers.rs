@@ -18,7 +18,7 @@ use novacron_protocol::site::transfer::{
     HOST_TRANSFERS_MAX, TransferClass, TransferDirection, TransferOrder, TransferReport,
 };
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
-use novacron_transport::Session;
+use novacron_transport::{CloseReason, Session};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -28,6 +28,7 @@ use self::throttle::RateLimiter;
 const ORDER_LIFETIME: Duration = Duration::from_secs(10);
 /// A transfer leaves the queue after this long without a byte, such as a restore that waits for a boot.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
+const QUOTA_POLL: Duration = Duration::from_secs(1);
 
 /// Estimates the remaining bytes of a transfer from those that it has moved.
 pub(crate) type RemainingBytes = Box<dyn Fn(ByteCount) -> Option<ByteCount> + Send + Sync>;
@@ -55,6 +56,7 @@ struct TransferRegister {
     measured_at: Duration,
     ordered_at: Duration,
     was_reported: bool,
+    is_quota_spent: bool,
     /// The limits of a new transfer with a direct session, as `[upload, download]`.
     spare: [Option<Bitrate>; 2],
     /// Bytes by class since the last sample.
@@ -71,6 +73,8 @@ struct ActiveTransfer {
     path: TransferPath,
     limiter: RateLimiter,
     session: Option<Session>,
+    /// The bytes that the session had carried before the transfer.
+    earlier: ByteCount,
     moved: ByteCount,
     moved_at: Option<Duration>,
     /// `moved` at the last measurement.
@@ -128,6 +132,10 @@ impl Transfers {
 
     fn begin_on(&self, spec: TransferSpec, session: Option<&Session>) -> Transfer {
         let mut register = self.0.lock();
+        // A session's bytes must count once, however many transfers its peer announces.
+        for other in register.active.values_mut() {
+            other.session.take_if(|it| Some(it.stable_id()) == session.map(Session::stable_id));
+        }
         let is_direct = session.is_some_and(|it| !it.is_relayed());
         let mut transfer = ActiveTransfer {
             path: if is_direct { TransferPath::Direct } else { TransferPath::Members },
@@ -135,6 +143,7 @@ impl Transfers {
             spec,
             limiter: RateLimiter::default(),
             session: session.cloned(),
+            earlier: session.map(session_bytes).unwrap_or_default(),
             moved: ByteCount::ZERO,
             moved_at: None,
             measured: ByteCount::ZERO,
@@ -148,6 +157,23 @@ impl Transfers {
         let id = register.last_id;
         register.active.insert(id, transfer);
         Transfer { all: self.clone(), id }
+    }
+
+    pub(crate) fn is_quota_spent(&self) -> bool {
+        self.0.lock().is_quota_spent
+    }
+
+    /// While the quota is spent, ends the transfers between hosts. At the minimal rate they would still
+    /// cost gigabytes a month, and a migrating guest's writes would wait for them.
+    pub(crate) fn set_quota_spent(&self, is_spent: bool) {
+        let mut register = self.0.lock();
+        register.is_quota_spent = is_spent;
+        let active = register.active.values().filter(|_| is_spent);
+        let sessions = Vec::from_iter(active.filter_map(|it| it.session.clone()));
+        drop(register);
+        for session in sessions {
+            session.close(CloseReason::QuotaSpent);
+        }
     }
 
     /// Whether [`Self::measure`] has anything to do.
@@ -177,6 +203,8 @@ impl Transfers {
                 reports.push(TransferReport { id, class, direction, vm, remaining, due_in, rate });
             }
         }
+        // Other hosts decide how many downloads there are, and must not crowd out the uploads.
+        reports.sort_by_key(|report| report.direction == TransferDirection::Download);
         reports.truncate(HOST_TRANSFERS_MAX);
         let was_reported = std::mem::replace(&mut register.was_reported, !reports.is_empty());
         (was_reported || !reports.is_empty()).then_some(reports)
@@ -246,7 +274,7 @@ impl TransferRegister {
         let Some(transfer) = self.active.get_mut(&id) else { return };
         let bytes = match &transfer.session {
             Some(session) => {
-                ByteCount(session.stats().ip_bytes.iter().sum()).saturating_sub(transfer.moved)
+                session_bytes(session).saturating_sub(transfer.earlier + transfer.moved)
             }
             None => std::mem::take(&mut transfer.limiter.transferred),
         };
@@ -264,17 +292,17 @@ impl TransferRegister {
     }
 }
 
+fn session_bytes(session: &Session) -> ByteCount {
+    ByteCount(session.stats().ip_bytes.iter().sum())
+}
+
 impl ActiveTransfer {
     fn is_late(&self) -> bool {
         self.order.is_some_and(|order| order.is_late)
     }
 
     fn enforce(&mut self) {
-        // A guest may already be running on the disk that a restore fills.
-        let held = self
-            .order
-            .and_then(|it| it.rate_max)
-            .filter(|_| self.spec.class != TransferClass::Restore);
+        let held = self.order.and_then(|it| it.rate_max);
         let limit =
             [held, self.cap, self.peer_limit].into_iter().flatten().min().map(|it| it.max(CAP_MIN));
         if self.limit_tx.send_if_modified(|old| std::mem::replace(old, limit) != limit) {
@@ -296,8 +324,11 @@ impl Transfer {
         self.with(|it| it.limiter.reserve(clock::since_boot(), bytes))
     }
 
-    /// Counts `bytes`, and waits as long as they take at the transfer's limit.
+    /// Counts `bytes`, and waits as long as they take at the transfer's limit, or the quota is spent.
     pub(crate) async fn pace(&self, mut bytes: ByteCount) {
+        while self.all.is_quota_spent() {
+            tokio::time::sleep(QUOTA_POLL).await;
+        }
         while bytes > ByteCount::ZERO {
             let wait = self.reserve(&mut bytes);
             if !wait.is_zero() {

@@ -136,6 +136,7 @@ impl SitePlanner {
                 remaining: report.remaining,
                 due_in: due_in(state, site, at, report).map(Duration::from),
                 rate: report.rate,
+                is_exempt: report.class.blocks_guest(),
             }));
             let plans = queue.plan(now, &pending, |ahead| caps.cap_at(at + Millis::from(ahead)));
             for (((host, report), pending), plan) in all.into_iter().zip(pending).zip(plans) {

@@ -29,6 +29,8 @@ pub enum CloseReason {
     Replaced,
     #[error("the certificate is from a CA that was retired by a rotation")]
     RetiredCa,
+    #[error("the quota of the site's uplink is spent")]
+    QuotaSpent,
     /// A close code that this release does not recognize.
     #[error("{text} (code {code})")]
     Other { code: u64, text: String },
@@ -50,6 +52,7 @@ impl CloseReason {
             Self::NoCertificate => 7,
             Self::Replaced => 8,
             Self::RetiredCa => 9,
+            Self::QuotaSpent => 10,
             Self::Other { code, .. } => u32::try_from(*code).unwrap_or(u32::MAX),
         }
     }
@@ -77,6 +80,7 @@ impl CloseReason {
             7 => Self::NoCertificate,
             8 => Self::Replaced,
             9 => Self::RetiredCa,
+            10 => Self::QuotaSpent,
             _ => Self::Other { code, text },
         }
     }

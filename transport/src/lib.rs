@@ -32,7 +32,7 @@ pub use endpoint::{
     ConnectError, Endpoint, EndpointOptions, IncomingPeer, JoinError, JoinExchange, RejectedPeer,
     TcpListen,
 };
-pub use links::{LinkEvent, Links, ReconnectPacing};
+pub use links::{AllMembersGuard, LinkEvent, Links, ReconnectPacing};
 pub use novacron_protocol::wire::hello::Peer;
 pub use novacron_transport_core::fallback::PacketTransport;
 pub use novacron_transport_core::pba::{self, Prediction};

@@ -32,6 +32,11 @@ impl HeartbeatTimer {
         is_due
     }
 
+    /// Whether a heartbeat had to be repeated. The member may no longer be the leader.
+    pub fn is_unanswered(&self) -> bool {
+        self.unanswered > 1
+    }
+
     pub fn handle_answer(&mut self) {
         self.unanswered = 0;
     }

@@ -163,6 +163,7 @@ impl CappedLink {
             let _ = leader.try_send(TrafficClass::Command, &FromAgent::LinkDemand(demand));
         }
         self.apply(at, sessions);
+        self.transfers.set_quota_spent(self.quota_spent_until(at).is_some());
         self.ticks += 1;
         if self.ticks.is_multiple_of(TICKS_PER_SAVE) {
             self.save();

@@ -14,6 +14,7 @@ use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, SITE_PEERS_MAX};
 use novacron_protocol::site::transfer::{TransferClass, TransferDirection};
 use novacron_protocol::storage::image::ImageChunk;
+use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::ToAgent;
 use novacron_protocol::wire::authority::Recipient;
@@ -489,6 +490,10 @@ async fn serve_member(
     let at_once = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
     while let Ok(call) = session.accept_call().await {
         let permit = Arc::clone(&at_once).acquire_owned().await;
+        // A guest can delay such a call, and the host's limit on consoles covers it.
+        let is_slow =
+            matches!(call.request(), CallRequest::Console { port: ConsoleKind::Port(_), .. });
+        let permit = (!is_slow).then_some(permit);
         let (trust, blobs) = (trust.clone(), blobs.clone());
         let (rpc_handler, outbound) = (rpc_handler.clone(), outbound.clone());
         tokio::spawn(async move {

@@ -1,9 +1,9 @@
-//! Replicates the disks of this host's VMs, one VM at a time.
+//! Replicates the disks of this host's VMs: one VM at a time within the site, and one across the uplink.
 //!
 //! [`ReplicationSchedule`] decides when each VM is due. An aborted replication leaves no files on
 //! this host, and the next one reuses the data that already reached the replica host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -57,7 +57,7 @@ pub(crate) type ReplicationJobs = BTreeMap<VmId, ReplicationJob>;
 /// The status of each VM whose last replication failed or served a request.
 pub(crate) type SenderStatuses = BTreeMap<VmId, ReplicaStatus>;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Replicator {
     copier: DiskCopier,
     links: Arc<Links>,
@@ -68,6 +68,10 @@ pub(crate) struct Replicator {
     /// For each VM, the disk replica that this agent process sent last. If the VM's disks have not
     /// changed since then, they are not sent again.
     copied: BTreeMap<VmId, LastReplica>,
+    /// Whether this is the replicator for other sites. A slow uplink must not delay the site's own replicas.
+    is_remote: bool,
+    /// The hosts of this cluster that have turned out to be in another site.
+    remote_hosts: watch::Sender<BTreeSet<HostId>>,
 }
 
 #[derive(Debug, Clone)]
@@ -114,8 +118,8 @@ impl Replicator {
         clock: Clock,
         jobs_rx: watch::Receiver<ReplicationJobs>,
     ) -> Self {
-        let statuses = watch::Sender::default();
-        Self { copier, links, transfers, clock, jobs_rx, statuses, copied: BTreeMap::new() }
+        let (statuses, copied, is_remote, remote_hosts) = Default::default();
+        Self { copier, links, transfers, clock, jobs_rx, statuses, copied, is_remote, remote_hosts }
     }
 
     pub(crate) fn statuses(&self) -> watch::Receiver<SenderStatuses> {
@@ -123,12 +127,23 @@ impl Replicator {
     }
 
     /// Runs replication until the job channel closes.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
         self.abort_stale_copies().await;
+        let remote = Self { is_remote: true, ..self.clone() };
+        tokio::join!(Box::pin(self.run_jobs()), Box::pin(remote.run_jobs()));
+    }
+
+    async fn run_jobs(mut self) {
+        let mut remote_hosts_rx = self.remote_hosts.subscribe();
         let mut schedule = ReplicationSchedule::default();
         let mut replica_hosts: BTreeMap<VmId, (HostId, u64, ReplicatedDisks)> = BTreeMap::new();
         loop {
-            let (now, jobs) = (clock::since_boot(), self.jobs_rx.borrow_and_update().clone());
+            let (now, mut jobs) = (clock::since_boot(), self.jobs_rx.borrow_and_update().clone());
+            self.forget_others(&jobs);
+            let remote_hosts = remote_hosts_rx.borrow_and_update().clone();
+            jobs.retain(|_, job| {
+                self.is_remote == (job.cluster.is_some() || remote_hosts.contains(&job.to))
+            });
             let wanted = jobs.iter().filter_map(|(vm, job)| Some((*vm, job.interval()?))).collect();
             schedule.handle_wanted(now, &wanted);
             replica_hosts.retain(|vm, _| jobs.contains_key(vm));
@@ -142,13 +157,13 @@ impl Replicator {
                     schedule.schedule_now(now, *vm);
                 }
             }
-            self.forget_others(&jobs);
             let Some(job) = schedule.due(now).and_then(|vm| jobs.get(&vm)) else {
                 let due = schedule.poll_timeout().map(|at| at.saturating_sub(now));
                 tokio::select! {
                     changed = self.jobs_rx.changed() => if changed.is_err() {
                         return;
                     },
+                    Ok(()) = remote_hosts_rx.changed() => {}
                     () = sleep(due.unwrap_or(Duration::MAX)), if due.is_some() => {}
                 }
                 continue;
@@ -248,8 +263,21 @@ impl Replicator {
         job: &ReplicationJob,
         cancellation: &CancellationToken,
     ) -> Result<Duration, ReplicationError> {
+        if self.is_remote && self.transfers.is_quota_spent() {
+            return Err(failed("the quota of the site's uplink is spent"));
+        }
         let (began, session) = (clock::since_boot(), self.connect(job).await?);
         let vm = job.vm.id;
+        if job.cluster.is_none() {
+            let limits = self.transfers.ask_limits(&session, TransferClass::Replica, vm).await;
+            if limits.map_err(failed)?.is_some() != self.is_remote {
+                self.remote_hosts.send_if_modified(|hosts| match self.is_remote {
+                    true => hosts.remove(&job.to),
+                    false => hosts.insert(job.to),
+                });
+                return Err(ReplicationError::Preempted);
+            }
+        }
         let is_requested = job.request != 0
             && self.statuses.borrow().get(&vm) != Some(&ReplicaStatus::Synced(job.request));
         let interval = job.interval().unwrap_or_default();

@@ -152,6 +152,9 @@ impl Agent {
             self.samples.flush();
             self.reporter.send_heartbeat(uplink, self.heartbeat());
         }
+        // A deposed leader keeps its session, and only the other members know its successor.
+        self.leader_search =
+            self.heartbeat_timer.is_unanswered().then(|| uplink.links().connect_all());
     }
 
     /// Passes the site and the other clusters that the desired state names on to the endpoint.

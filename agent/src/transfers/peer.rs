@@ -7,7 +7,7 @@ use novacron_protocol::site::transfer::{TransferClass, TransferDirection};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{Bitrate, VmId};
-use novacron_transport::{IncomingCall, Session, SessionError};
+use novacron_transport::{Body, IncomingCall, Session, SessionError};
 use tokio::io::AsyncReadExt as _;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -21,13 +21,7 @@ impl Transfers {
         vm: VmId,
         spec: TransferSpec,
     ) -> Option<AbortOnDropHandle<()>> {
-        let request =
-            CallRequest::ShareUplink { site: self.0.lock().site.clone(), class: spec.class, vm };
-        let Ok((CallResponse::Done, mut limits)) =
-            session.call(TrafficClass::Command, &request).await
-        else {
-            return None;
-        };
+        let mut limits = self.ask_limits(session, spec.class, vm).await.ok()??;
         let (transfer, session) = (self.begin_on(spec, Some(session)), session.clone());
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             while let Ok(limit) = limits.read_u64().await {
@@ -38,6 +32,18 @@ impl Transfers {
             }
             session.closed().await;
         })))
+    }
+
+    /// Returns the stream of the receiver's limits, or `None` if `session` stays within the site.
+    pub(crate) async fn ask_limits(
+        &self,
+        session: &Session,
+        class: TransferClass,
+        vm: VmId,
+    ) -> Result<Option<Body>, SessionError> {
+        let request = CallRequest::ShareUplink { site: self.0.lock().site.clone(), class, vm };
+        let (response, limits) = session.call(TrafficClass::Command, &request).await?;
+        Ok(matches!(response, CallResponse::Done).then_some(limits))
     }
 
     /// Serves [`CallRequest::ShareUplink`] for a sender in `site`, or in another cluster for `None`.

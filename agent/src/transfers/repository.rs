@@ -11,6 +11,9 @@ use novacron_repository::store::{StoreError, Throttle};
 
 use super::{Transfer, TransferPath, TransferSpec, Transfers};
 
+/// Requests up to this size pass a spent quota, so that a failed backup can clean up.
+const METADATA_BYTES_MAX: usize = 4 << 10;
+
 #[derive(Debug)]
 struct PacedLink {
     inner: Arc<dyn MemberLink>,
@@ -44,6 +47,9 @@ fn pace(transfer: &Transfer, bytes: usize) {
 
 impl MemberLink for PacedLink {
     fn access(&self, request: ObjectRequest, body: &[u8]) -> Result<Vec<u8>, StoreError> {
+        if body.len() > METADATA_BYTES_MAX && self.transfer.all.is_quota_spent() {
+            return Err(StoreError::Other("the quota of the site's uplink is spent".to_owned()));
+        }
         let response = self.inner.access(request, body)?;
         pace(&self.transfer, body.len() + response.len());
         Ok(response)

@@ -35,6 +35,13 @@ pub enum TransferClass {
     Upgrade,
 }
 
+impl TransferClass {
+    /// Whether a running guest waits for such a transfer, so that no deadline may slow it down.
+    pub fn blocks_guest(self) -> bool {
+        matches!(self, Self::Migration | Self::Restore)
+    }
+}
+
 /// The direction of a transfer, seen from the site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[derive(Display, utoipa::ToSchema)]
@@ -97,7 +104,7 @@ pub struct QueuedTransfer {
     pub host: Name,
     pub class: TransferClass,
     pub direction: TransferDirection,
-    /// The VM as `PROJECT/NAME`.
+    /// The VM as `PROJECT/NAME`, if the caller may read it.
     pub vm: Option<String>,
     pub remaining: Option<ByteCount>,
     pub rate: Bitrate,

@@ -58,9 +58,12 @@ pub fn load<T: DeserializeOwned>(
 fn read(path: &Path) -> Result<Table, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| ConfigError::Unreadable { path: path.to_owned(), error })?;
-    text.parse().map_err(|error: toml::de::Error| ConfigError::Malformed {
-        path: path.to_owned(),
-        detail: error.to_string().trim().to_owned(),
+    text.parse().map_err(|error: toml::de::Error| {
+        // The parser's own text quotes the line, which can contain a password.
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        let line = before.filter(|byte| *byte == b'\n').count() + 1;
+        let detail = format!("line {line}: {}", error.message().trim());
+        ConfigError::Malformed { path: path.to_owned(), detail }
     })
 }
 

@@ -115,6 +115,7 @@ fn missed(link: &[f64], day: &[SimulatedTransfer], policy: SharingPolicy) -> f64
                     remaining: Some(ByteCount(it.bytes as u64)),
                     due_in: Some(Duration::from_secs(it.due_s.saturating_sub(now) as u64)),
                     rate: Bitrate((it.moved * 8.0) as u64),
+                    is_exempt: false,
                 }));
                 let plans = queue.plan(Duration::from_secs(now as u64), &pending, |_| None);
                 plans

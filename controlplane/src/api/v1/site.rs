@@ -2,9 +2,10 @@
 
 use novacron_api::site::{SiteUplinkView, SiteView};
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::site::Site;
 use novacron_daemon::clock;
-use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::metrics::query::{
     Aggregation, LabelMatcher, QueryRange, ResultSeries, SeriesQuery, WindowFunction,
 };
@@ -47,7 +48,7 @@ async fn uplink(mut ctx: RequestContext) -> ApiResult {
     let read = ctx.read().await?;
     let site = find::object::<SiteSpec>(&read.state, ctx.project(), &ctx.target)?;
     let (name, now) = (site.meta.name.to_string(), ctx.api.telemetry.now());
-    let queue = match ctx.api.peers.leader_session() {
+    let mut queue = match ctx.api.peers.leader_session() {
         Some(leader) => {
             let called = leader
                 .call(TrafficClass::Command, &CallRequest::SiteQueue { site: name.clone() })
@@ -59,6 +60,18 @@ async fn uplink(mut ctx: RequestContext) -> ApiResult {
         }
         None => ctx.api.site_queues.describe(clock::since_boot(), &read.state, &name),
     };
+    let may_read = |path: &str| {
+        let (project, name) = path.split_once('/')?;
+        let vm = find::vm(&read.state, &project.parse().ok()?, name).ok()?;
+        let (caller, id) = (&ctx.caller, ResourceId::Vm(vm.meta.id));
+        Some(
+            caller.may(&read.state, Verb::Read, AccessKind::Vms, Some(&vm.meta.project))
+                || caller.may_in_site_of(&read.state, Verb::Read, AccessKind::Vms, id),
+        )
+    };
+    for transfer in &mut queue.transfers {
+        transfer.vm.take_if(|path| may_read(path) != Some(true));
+    }
     let since = UtcTime(caps_of(&site.spec, now).month_start(now));
     let query = SeriesQuery {
         matchers: vec![LabelMatcher::is("site", name)],

@@ -47,6 +47,17 @@ fn quiet_hosts_keep_one_session_take_commands_and_fail_over() -> Result<()> {
         let query = "metrics query novacron_host_cpus --since 50s";
         ensure!(fleet.cli.run_line(query)?.contains("h2"));
 
+        // Cut off from the other members, the leader steps down but keeps the hosts' sessions.
+        let others = "ip saddr 10.77.0.11-10.77.0.13 iifname != lo drop;";
+        let chain = format!("type filter hook input priority 0; {others}");
+        let deposed = &lab.member_mut(&leader)?.space;
+        deposed.shell(&format!("nft 'table ip cut {{ chain input {{ {chain} }}; }}'"))?;
+        let other = fleet.via(if leader == "m1" { 2 } else { 1 });
+        wait::for_true("an election", LIMIT, || Ok(other.leader()? != leader))?;
+        wait::until("a command past the old leader", LIMIT, || other.console("till").map(Some))?;
+        deposed.shell("nft delete table ip cut")?;
+
+        let leader = other.leader()?;
         lab.member_mut(&leader)?.daemon.kill()?;
         wait::until("a command through the new leader", LIMIT, || fleet.console("till").map(Some))?;
         await_protection(lab)?;

@@ -30,17 +30,16 @@ fn backup_replica_and_migration_stay_within_the_cap_and_are_listed() -> Result<(
         let (fleet, cli) = (lab.fleet(), lab.cli());
         fleet.import_with_disk("os", &lab.guest, "")?;
         cli.run_line("host cordon h2")?;
-        for vm in ["saved", "moved"] {
+        for (vm, replicate) in [("saved", "replicate = '1m'"), ("moved", "")] {
             lab.create_vm(&format!(
                 "name = '{vm}'\nimage = 'os'\nmemory = '128MiB'\nplacement.across_sites = true\n\
-                 disks = [{{ name = 'data', size = '64MiB' }}]"
+                 disks = [{{ name = 'data', size = '64MiB' }}]\n{replicate}"
             ))?;
             let fill = "test -b /dev/vdb; dd if=/dev/urandom of=/dev/vdb bs=1M count=40 conv=fsync";
             wait::until("the data", LIMIT, || lab.guest_shell(vm, fill).map(Some))?;
         }
-        cli.run_line("host uncordon h2")?;
         cli.run_line("site edit shop --link-caps 4Mbit/s")?;
-        cli.run_line("vm edit saved --replicate 1m")?;
+        cli.run_line("host uncordon h2")?;
         cli.run_line("backup create saved --detach")?;
         cli.run_line("vm migrate moved --to h2 --detach")?;
 
@@ -71,6 +70,14 @@ fn backup_replica_and_migration_stay_within_the_cap_and_are_listed() -> Result<(
                 .all(|class| traffic.get(&class.to_string()).is_some_and(|it| it.0 > 0)))
         })?;
         ensure!(cli.run_line("site uplink shop")?.contains("default/moved"));
+
+        cli.run_line("site edit shop --link-caps 1MB/month")?;
+        wait::for_true("the transfers to end with the quota", LIMIT, || {
+            let transfers = show("shop")?.queue.transfers;
+            Ok(fleet.vm("moved")?.migration.is_none()
+                && transfers.iter().all(|it| it.class == TransferClass::Backup))
+        })?;
+        lab.guest_shell("moved", "dd if=/dev/zero of=/dev/vdb bs=1M count=4 conv=fsync")?;
         lab.take_down()
     })
 }

@@ -37,6 +37,8 @@ pub struct PendingTransfer<K> {
     pub due_in: Option<Duration>,
     /// The rate in the last second.
     pub rate: Bitrate,
+    /// Whether it keeps its equal share while another transfer is urgent.
+    pub is_exempt: bool,
 }
 
 /// The decision on one transfer.
@@ -152,18 +154,22 @@ impl<K: Copy + PartialEq> TransferQueue<K> {
         }
         rest.retain(|at| !urgent.contains(at));
 
+        let exempt = Vec::from_iter(rest.iter().copied().filter(|at| transfers[*at].is_exempt));
         let mut before = 0.0;
         for &at in &urgent {
             before += size(at);
-            plans[at].ends_in = outlook.time_for(before);
+            let beside = exempt.iter().map(|other| size(*other).min(before)).sum::<f64>();
+            plans[at].ends_in = outlook.time_for(before + beside);
         }
         for &at in &rest {
-            plans[at].ends_in = outlook.time_for(before + shared(at, &rest));
+            let waited = if transfers[at].is_exempt { before.min(size(at)) } else { before };
+            plans[at].ends_in = outlook.time_for(waited + shared(at, &rest));
         }
         let trickle =
             Bitrate((outlook.0[0].1 * 8.0) as u64 / TRICKLE_PART / transfers.len().max(1) as u64);
         for (at, (plan, transfer)) in plans.iter_mut().zip(transfers).enumerate() {
-            plan.rate_max = urgent.first().is_some_and(|head| *head != at).then_some(trickle);
+            let is_held = !transfer.is_exempt && urgent.first().is_some_and(|head| *head != at);
+            plan.rate_max = is_held.then_some(trickle);
             plan.is_late =
                 transfer.due_in.is_some_and(|due| due.is_zero() || plan.ends_in > Some(due));
         }
@@ -270,6 +276,7 @@ mod tests {
             remaining: Some(ByteCount(mb * 1_000_000)),
             due_in: due_s.map(Duration::from_secs),
             rate: Bitrate(CAP.0 / all.len() as u64),
+            is_exempt: false,
         };
         all.iter().enumerate().map(transfer).collect()
     }
