@@ -30,7 +30,8 @@ set -eu
 
 BUILD="gcc libc6-dev make libnbd-dev libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
-     qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack busybox-static cpio gzip iproute2 util-linux procps
+     qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack
+     wireguard-tools wireguard-go busybox-static cpio gzip iproute2 util-linux procps
      libguestfs0"
 TEST="curl e2fsprogs fdisk tpm2-tools mtools ntfs-3g python3-venv xfsprogs
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign

@@ -13,7 +13,7 @@ Command-line client for managing NovaCron clusters and their virtual machines.
 
 %package agent
 Summary: The NovaCron host daemon
-Requires: conntrack-tools, dnsmasq, iproute, nftables, qemu-img, systemd
+Requires: conntrack-tools, dnsmasq, iproute, nftables, qemu-img, systemd, wireguard-tools
 Recommends: libguestfs, libvirt-daemon-kvm, novacron, swtpm-tools
 Suggests: fence-agents-redfish, ipmitool, nut-client
 

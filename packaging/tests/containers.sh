@@ -13,7 +13,7 @@
 
 LIMIT=${LIMIT:-1800}
 BASE=target/nspawn/base
-BASE_PACKAGES=apparmor,ca-certificates,systemd,systemd-sysv,dbus,libpam-systemd,procps,iproute2,qemu-utils,sudo,curl,openssh-client,dnsmasq-base,nftables,conntrack
+BASE_PACKAGES=apparmor,ca-certificates,systemd,systemd-sysv,dbus,libpam-systemd,procps,iproute2,qemu-utils,sudo,curl,openssh-client,dnsmasq-base,nftables,conntrack,wireguard-tools
 BASE_PACKAGES+=,dpkg-repack,minisign,python3,python3-apt,openssh-server
 BASE_PACKAGES+=,libnbd0,libvirt-daemon,libvirt-daemon-system,libvirt-daemon-driver-qemu,libvirt-clients,qemu-system-x86,ovmf,swtpm-tools
 # Prefix of this run's network namespaces and cgroups.

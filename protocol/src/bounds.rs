@@ -15,6 +15,7 @@ use crate::metrics::alert::{ALERT_TEXT_LEN_MAX, AlertRuleSpec, ReceiverTarget, S
 use crate::metrics::query::{self, LabelMatcher, SeriesQuery};
 use crate::network::hostname::GuestHostname;
 use crate::network::security::{SecurityGroupSpec, SecurityRule};
+use crate::network::wireguard::{OverlayEncryption, OverlayHub};
 use crate::network::{AddressReservation, NetworkLink, NetworkSpec, PortForward, Subnet};
 use crate::power::{BMC_CREDENTIAL_LEN_MAX, BmcSettings, UpsSettings};
 use crate::schedule::{ScheduleAction, ScheduleSettings};
@@ -175,7 +176,12 @@ crate::bounds! {
         forwards: between(0, limits::NETWORK_LIST_MAX),
         mtu: between(limits::MTU_MIN, limits::MTU_MAX),
         domain: between(0, limits::NAME_LEN_MAX).pattern(syntax::HOSTNAME),
-    } nested [link, subnets, forwards];
+    } nested [link, subnets, forwards, encryption];
+    OverlayEncryption {
+        port: between(1, u16::MAX),
+        hubs: between(0, limits::OVERLAY_HUBS_MAX),
+    } nested [hubs];
+    OverlayHub {} parsed { address: syntax::ANY.format("ip-address") };
     NetworkLink {
         bridge in Bridge: between(0, limits::INTERFACE_NAME_LEN_MAX),
         uplink in Vlan: between(0, limits::INTERFACE_NAME_LEN_MAX),

@@ -44,7 +44,7 @@ pub struct HostInventory {
     pub networks: Option<HostNetworks>,
     /// `None` if the host has no network service, and therefore no managed networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub managed_networks: Option<NetworkReport>,
+    pub managed_networks: Option<Box<NetworkReport>>,
     /// Labels from the agent's configuration. They have no effect until an admin assigns them.
     pub labels: Labels,
     /// Address on which the agent listens for incoming VM migrations and disk replication. `None`

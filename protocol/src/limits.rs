@@ -223,6 +223,8 @@ pub const MANAGED_NETWORKS_MAX: usize = 200;
 /// Maximum number of a network's projects and port forwards, and of a subnet's excluded ranges and
 /// reservations.
 pub const NETWORK_LIST_MAX: usize = 256;
+/// Hubs of one encrypted overlay.
+pub const OVERLAY_HUBS_MAX: usize = 4;
 /// Maximum number of NICs on a bridge, VLAN or VXLAN network.
 pub const PORTS_PER_NETWORK_MAX: usize = 2_048;
 /// Maximum number of hosts with VMs on one such network. Each is told of every new NIC.

@@ -7,6 +7,7 @@ pub mod mac;
 pub mod security;
 mod spec;
 pub mod status;
+pub mod wireguard;
 
 pub use address::{AddressRange, Cidr};
 pub use desired::{

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use novacron_protocol::ObjectId;
 use novacron_protocol::network::DesiredNetwork;
+use novacron_protocol::network::wireguard::WireGuardKey;
 
 use super::command::NetworkError;
 use super::config::NetworkConfig;
@@ -15,7 +16,7 @@ pub enum NetworkFault {
     Unusable(String),
     /// The network is set up, but no longer fits the host, for example because its uplink is down.
     Degraded(String),
-    /// The network works, except for one of its port forwards.
+    /// The network works, except for one of its port forwards or WireGuard peers.
     Forward(String),
 }
 
@@ -29,6 +30,11 @@ pub trait NetworkBackend {
     /// # Errors
     /// For example, if the uplink is missing or a subnet overlaps a route of the host.
     fn check(&self, network: &DesiredNetwork) -> Result<(), NetworkError>;
+
+    /// Returns the host's public key, once it has set up an encrypted overlay.
+    fn wireguard_key(&self) -> Option<WireGuardKey> {
+        None
+    }
 
     /// Sets up the networks of `config` and removes all other managed networks. Idempotent. It may
     /// assume that nothing else has changed the host since the last call.

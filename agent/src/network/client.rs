@@ -88,7 +88,7 @@ impl NetworkClient {
     }
 
     /// Returns the report for the control plane, or `None` if this host has no network service.
-    pub(crate) fn report(&self, has_default_bridge: bool) -> Option<NetworkReport> {
+    pub(crate) fn report(&self, has_default_bridge: bool) -> Option<Box<NetworkReport>> {
         let (applied, desired) = (self.applied_rx.borrow(), self.desired_tx.borrow());
         let status = &applied.as_ref()?.status;
         let health = |network: &DesiredNetwork| match status {
@@ -96,7 +96,12 @@ impl NetworkClient {
             Ok(status) => status.health(network.id),
         };
         let networks = desired.1.networks.iter().filter_map(|it| Some((it.id, health(it)?)));
-        Some(NetworkReport { endpoint: None, has_default_bridge, networks: networks.collect() })
+        Some(Box::new(NetworkReport {
+            endpoint: None,
+            has_default_bridge,
+            wireguard_key: status.as_ref().ok().and_then(|it| it.wireguard_key),
+            networks: networks.collect(),
+        }))
     }
 
     pub(crate) fn readiness(&self, vm: VmId) -> NetworkReadiness {

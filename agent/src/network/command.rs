@@ -54,7 +54,12 @@ pub fn has_sysctl(key: &str, value: &str) -> bool {
     fs::read_to_string(Path::new("/proc/sys").join(key)).is_ok_and(|text| text.trim() == value)
 }
 
-fn run_with_input(program: &str, args: &[&str], input: &str) -> Result<String, NetworkError> {
+/// Like [`run`], with `input` as the standard input.
+pub(super) fn run_with_input(
+    program: &str,
+    args: &[&str],
+    input: &str,
+) -> Result<String, NetworkError> {
     let output = novacron_process::run(Command::new(program).args(args), input.as_bytes(), TIMEOUT);
     output.and_then(novacron_process::stdout).map_err(|error| NetworkError::Command {
         command: format!("{program} {}", args.join(" ")),

@@ -69,6 +69,11 @@ pub fn uplink_name(number: u32) -> String {
     format!("ncu{number}")
 }
 
+/// Returns the name of the WireGuard interface of network `number`.
+pub fn tunnel_name(number: u32) -> String {
+    format!("ncw{number}")
+}
+
 /// Returns the addresses at which the host serves its guests on `network`.
 pub fn server_addresses(network: &DesiredNetwork) -> impl Iterator<Item = IpAddr> {
     let is_served = network.dhcp || network.link.has_nat();

@@ -1,4 +1,4 @@
-//! The network backend for Linux bridges, built on iproute2, nftables and dnsmasq.
+//! The network backend for Linux bridges, built on iproute2, nftables, dnsmasq and WireGuard.
 
 mod checks;
 mod dnsmasq;
@@ -6,9 +6,11 @@ mod iproute;
 mod links;
 mod nat;
 pub(crate) mod self_test;
+mod wireguard;
 
 use std::path::Path;
 
+use novacron_protocol::network::wireguard::WireGuardKey;
 use novacron_protocol::network::{DesiredForward, DesiredNetwork};
 
 use super::backend::{NetworkBackend, NetworkFault, NetworkFaults};
@@ -17,12 +19,14 @@ use super::config::{LocalPort, NetworkConfig, bridge_name};
 use super::firewall::{Firewall, FirewallError, GuestPort};
 use dnsmasq::DhcpServers;
 use iproute::KernelState;
+use wireguard::Tunnels;
 
 /// Sets up networks in the network namespace of the calling thread.
 #[derive(Debug)]
 pub struct LinuxBackend {
     firewall: Firewall,
     servers: DhcpServers,
+    tunnels: Tunnels,
     /// The UDP forwards with which the tracked flows agree.
     udp_forwards: Vec<DesiredForward>,
     /// The input and result of the last complete [`Self::set_up`].
@@ -30,11 +34,12 @@ pub struct LinuxBackend {
 }
 
 impl LinuxBackend {
-    /// Creates a backend that keeps the files of dnsmasq in `dir`.
+    /// Creates a backend that keeps the files of dnsmasq and the WireGuard key in `dir`.
     pub fn new(dir: &Path) -> Self {
         Self {
             firewall: Firewall::default(),
             servers: DhcpServers::new(dir),
+            tunnels: Tunnels::new(dir),
             udp_forwards: Vec::new(),
             applied: None,
         }
@@ -77,6 +82,7 @@ impl LinuxBackend {
         if links::remove_stale(&kernel, config)? {
             kernel = KernelState::read()?;
         }
+        self.tunnels.retain(config);
         let mut faults = NetworkFaults::new();
         let rules = filtered.and(nat::load(config, &mut faults));
         for network in &config.networks {
@@ -87,10 +93,16 @@ impl LinuxBackend {
             }
             let done = links::set_up_bridge(&kernel, config, network).and_then(|is_changed| {
                 let served = self.servers.ensure(config, network, is_changed);
-                links::set_up_uplink(&kernel, network).and(served)
+                let tunnel = self.tunnels.set_up(&kernel, network);
+                tunnel.and_then(|()| links::set_up_uplink(&kernel, network)).and(served)
             });
             let fault = match (done, checks::check(&kernel, network)) {
-                (Ok(()), Ok(())) => continue,
+                (Ok(()), Ok(())) => match self.tunnels.silent_peer(network) {
+                    Some(problem) if !faults.contains_key(&network.id) => {
+                        NetworkFault::Forward(problem)
+                    }
+                    _ => continue,
+                },
                 (Ok(()), Err(error)) => NetworkFault::Degraded(error.to_string()),
                 (Err(_), Err(error)) | (Err(error), Ok(())) => {
                     NetworkFault::Unusable(error.to_string())
@@ -115,6 +127,10 @@ impl LinuxBackend {
 impl NetworkBackend for LinuxBackend {
     fn check(&self, network: &DesiredNetwork) -> Result<(), NetworkError> {
         checks::check(&KernelState::read()?, network)
+    }
+
+    fn wireguard_key(&self) -> Option<WireGuardKey> {
+        self.tunnels.public_key()
     }
 
     fn apply(&mut self, config: &NetworkConfig) -> NetworkFaults {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use novacron_protocol::ObjectId;
 use novacron_protocol::limits::NETWORK_ERROR_LEN_MAX;
+use novacron_protocol::network::wireguard::WireGuardKey;
 use novacron_protocol::network::{DesiredNetwork, DesiredSubnet, NetworkHealth, NetworkLink};
 use serde::{Deserialize, Serialize};
 
@@ -32,11 +33,13 @@ pub struct ServiceStatus {
     pub usable: BTreeSet<ObjectId>,
     /// The networks that do not work as specified, with the cause.
     pub errors: BTreeMap<ObjectId, String>,
-    /// The networks that lack a port forward, with the cause.
+    /// The networks that lack a port forward or a WireGuard peer, with the cause.
     #[serde(default)]
     pub forward_errors: BTreeMap<ObjectId, String>,
     /// Whether a change is waiting for its trial.
     pub needs_trial: bool,
+    #[serde(default)]
+    pub wireguard_key: Option<WireGuardKey>,
 }
 
 impl ServiceStatus {
@@ -189,7 +192,8 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
 
     pub fn status(&self, now: Duration) -> ServiceStatus {
         let needs_trial = self.next_change(now).is_some();
-        let mut status = ServiceStatus { needs_trial, ..ServiceStatus::default() };
+        let wireguard_key = self.backend.wireguard_key();
+        let mut status = ServiceStatus { needs_trial, wireguard_key, ..ServiceStatus::default() };
         for network in &self.desired.networks {
             let fault = self.faults.get(&network.id);
             // VMs can use the previous uplink and size of a subnet, but their ports assume the rest.
@@ -322,6 +326,7 @@ mod tests {
             domain: "internal".parse().unwrap(),
             remote_ports: Vec::new(),
             peers: Vec::new(),
+            tunnel: None,
             forwards: Vec::new(),
         });
         NetworkConfig { networks: networks.collect(), ..NetworkConfig::default() }

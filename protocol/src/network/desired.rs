@@ -9,6 +9,7 @@ use super::address::Cidr;
 use super::hostname::GuestHostname;
 use super::mac::MacAddress;
 use super::spec::{ForwardProtocol, NetworkLink};
+use super::wireguard::{DesiredTunnel, WireGuardKey};
 use crate::{Name, ObjectId};
 
 /// The connection of one NIC to a managed network. It stays the same on every host.
@@ -69,6 +70,9 @@ pub struct DesiredNetwork {
     /// The VXLAN endpoints of the other hosts that have ports. Empty if this host has none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<IpAddr>,
+    /// Set if the overlay is encrypted. `peers` are then addresses in this tunnel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel: Option<DesiredTunnel>,
     /// Forwards to the VMs on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub forwards: Vec<DesiredForward>,
@@ -113,6 +117,9 @@ pub struct NetworkReport {
     pub endpoint: Option<IpAddr>,
     /// Whether the agent's configuration names a bridge for NICs that name no network.
     pub has_default_bridge: bool,
+    /// Set once the host has had an encrypted overlay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wireguard_key: Option<WireGuardKey>,
     /// The networks that the host has tried to set up.
     pub networks: BTreeMap<ObjectId, NetworkHealth>,
 }
@@ -123,6 +130,6 @@ pub enum NetworkHealth {
     Ready,
     /// The cause, in at most [`NETWORK_ERROR_LEN_MAX`](crate::limits::NETWORK_ERROR_LEN_MAX) bytes.
     Failed(String),
-    /// The network is ready, but a port forward is not. The cause is bounded as for `Failed`.
+    /// The network is ready, but a port forward or a tunnel is not. The cause is bounded as for `Failed`.
     ForwardFailed(String),
 }

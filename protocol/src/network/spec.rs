@@ -7,6 +7,7 @@ use strum::Display;
 
 use super::address::{AddressRange, Cidr, offset};
 use super::hostname::GuestHostname;
+use super::wireguard::OverlayEncryption;
 use crate::{Bounded as _, Labels, LocalName, Name, SpecError};
 
 /// The unspecified, loopback, link-local and multicast prefixes (RFC 6890).
@@ -32,7 +33,7 @@ pub struct NetworkSpec {
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub domain: Option<GuestHostname>,
-    /// MTU of the guests in bytes. Defaults to 1450 for VXLAN, and otherwise to 1500.
+    /// MTU of the guests in bytes. Defaults to 1450 for VXLAN, to 1370 with encryption, and otherwise to 1500.
     #[serde(default)]
     pub mtu: Option<u16>,
     /// Labels that a host must have to get the network. Empty selects all hosts.
@@ -44,6 +45,9 @@ pub struct NetworkSpec {
     /// Ports that hosts forward to VMs. Requires NAT.
     #[serde(default)]
     pub forwards: Vec<PortForward>,
+    /// Encrypts a VXLAN overlay with WireGuard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<OverlayEncryption>,
 }
 
 const fn enabled() -> bool {
@@ -166,12 +170,18 @@ impl NetworkSpec {
             host_selector: Labels::default(),
             projects: Vec::new(),
             forwards: Vec::new(),
+            encryption: None,
         }
     }
 
-    /// Returns the guests' MTU in bytes. VXLAN over IPv4 adds 50 bytes to each frame.
+    /// Returns the guests' MTU in bytes. VXLAN over IPv4 adds 50 bytes to each frame, and WireGuard
+    /// up to 80.
     pub fn effective_mtu(&self) -> u16 {
-        self.mtu.unwrap_or(if self.link.is_overlay() { 1450 } else { 1500 })
+        self.mtu.unwrap_or(match self.encryption {
+            Some(_) => 1370,
+            None if self.link.is_overlay() => 1450,
+            None => 1500,
+        })
     }
 
     pub fn effective_domain(&self) -> GuestHostname {
@@ -250,7 +260,33 @@ impl NetworkSpec {
         for (at, subnet) in self.subnets.iter().enumerate() {
             self.check_subnet(subnet).map_err(|error| error.within(at).within("subnets"))?;
         }
-        self.check_forwards()
+        self.check_forwards()?;
+        self.check_encryption()
+    }
+
+    /// Whether WireGuard or a port forward of this network takes UDP port `port` of its hosts.
+    pub fn takes_udp_port(&self, port: u16) -> bool {
+        self.encryption.as_ref().is_some_and(|it| it.port == port) || self.forwards_udp_port(port)
+    }
+
+    fn forwards_udp_port(&self, port: u16) -> bool {
+        self.forwards.iter().any(|it| (it.protocol, it.host_port) == (ForwardProtocol::Udp, port))
+    }
+
+    fn check_encryption(&self) -> Result<(), SpecError> {
+        let Some(OverlayEncryption { port, hubs }) = &self.encryption else { return Ok(()) };
+        if !self.link.is_overlay() {
+            return invalid("encryption", "must not be set for a network without VXLAN");
+        }
+        if *port == 4789 || self.forwards_udp_port(*port) {
+            return invalid("encryption/port", "must not be that of VXLAN or of a port forward");
+        }
+        for (at, hub) in hubs.iter().enumerate() {
+            if hubs[..at].iter().any(|other| other.host == hub.host) {
+                return invalid("encryption/hubs", format!("names host {} twice", hub.host));
+            }
+        }
+        Ok(())
     }
 
     fn check_subnet(&self, subnet: &Subnet) -> Result<(), SpecError> {

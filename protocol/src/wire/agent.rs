@@ -151,7 +151,7 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     }
     let networks = inventory.networks.as_ref().map_or(0, HostNetworks::count);
     check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
-    inventory.managed_networks.iter().try_for_each(check_managed_networks)?;
+    inventory.managed_networks.as_deref().map_or(Ok(()), check_managed_networks)?;
     check_dedicated(&inventory.dedicated)?;
     let offered = inventory.cloud.as_deref().map_or(0, CloudOffer::longest_list);
     check_count("entries of a cloud offer", offered, OFFER_ENTRIES_MAX)?;

@@ -19,7 +19,7 @@ pub struct Member {
     config: PathBuf,
     data: PathBuf,
     binary: PathBuf,
-    net: NetNamespace,
+    pub net: NetNamespace,
     pub daemon: Daemon,
 }
 

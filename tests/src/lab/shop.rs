@@ -133,6 +133,10 @@ pub fn masquerade(router: &NetNamespace) -> Result<()> {
     )
 }
 
-fn shell(net: &NetNamespace, script: &str) -> Result<()> {
+/// Runs `script` in `net`.
+///
+/// # Errors
+/// If it fails.
+pub fn shell(net: &NetNamespace, script: &str) -> Result<()> {
     process::run("ip", &["netns", "exec", net.name(), "sh", "-ec", script]).map(drop)
 }

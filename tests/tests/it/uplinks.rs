@@ -2,6 +2,7 @@
 
 mod diagnosis;
 mod metered;
+mod overlay;
 mod proxy;
 mod queue;
 mod relay;

@@ -13,7 +13,7 @@ use novacron_protocol::network::{DesiredNetwork, NetworkPort};
 use novacron_protocol::{Name, VmId};
 
 use super::script::{Ruleset, bridge, inet};
-use crate::network::config::{bridge_name, uplink_name};
+use crate::network::config::{bridge_name, tunnel_name, uplink_name};
 
 /// The bit of the packet mark that carries the connection state to the bridge table.
 const ESTABLISHED_MARK: u32 = 1 << 28;
@@ -123,7 +123,15 @@ fn add_network(out: &mut Ruleset, network: &DesiredNetwork) {
     if network.link.is_overlay() {
         out.element(inet("overlays"), network.number.to_string());
     }
-    for peer in &network.peers {
+    if network.tunnel.is_some() {
+        let tunnel = format!("\"{}\"", tunnel_name(network.number));
+        let frames = format!("udp dport 4789 @th,96,24 {}", network.number);
+        out.rule(inet("tunnels"), format!("{frames} iifname {tunnel} accept"));
+        out.rule(inet("tunnels"), format!("{frames} counter drop"));
+        out.element(inet("same_bridge"), format!("{tunnel} . {tunnel}"));
+    }
+    // Addresses in a tunnel must not admit packets to the host's other overlays.
+    for peer in network.peers.iter().filter(|_| network.tunnel.is_none()) {
         add_address(out, &inet("endpoints"), *peer);
     }
     for subnet in network.subnets.iter().filter(|_| network.dhcp) {

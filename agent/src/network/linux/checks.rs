@@ -6,11 +6,12 @@ use novacron_protocol::network::{DesiredNetwork, DesiredSubnet, NetworkLink};
 
 use super::iproute::{Interface, KernelState, Route, query};
 use crate::network::command::{NetworkError, has_sysctl};
-use crate::network::config::{bridge_name, server_addresses, uplink_name};
+use crate::network::config::{bridge_name, server_addresses, tunnel_name, uplink_name};
 
 pub(super) fn check(kernel: &KernelState, network: &DesiredNetwork) -> Result<(), NetworkError> {
     kernel.owned_link(&bridge_name(network.number))?;
     kernel.owned_link(&uplink_name(network.number))?;
+    kernel.owned_link(&tunnel_name(network.number))?;
     check_link(kernel, network)?;
     if network.link.has_nat() {
         network.subnets.iter().try_for_each(|subnet| check_routed(kernel, subnet))?;
@@ -45,6 +46,8 @@ fn check_link(kernel: &KernelState, network: &DesiredNetwork) -> Result<(), Netw
                 None => check_mtu(network, parent, 0),
             }
         }
+        // WireGuard fragments what is too large for the path, so any MTU works.
+        NetworkLink::Vxlan { .. } if network.tunnel.is_some() => Ok(()),
         NetworkLink::Vxlan { .. } => {
             let peer = network.peers.first();
             if network.peers.iter().any(|it| Some(it.is_ipv6()) != peer.map(IpAddr::is_ipv6)) {

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::iproute::{Interface, InterfaceAddress, KernelState, OWNER_ID, Route, ip, query};
 use crate::network::command::{NetworkError, run, sysctl};
-use crate::network::config::{NetworkConfig, bridge_name, uplink_name};
+use crate::network::config::{NetworkConfig, bridge_name, tunnel_name, uplink_name};
 
 /// The forwarding entry that a VXLAN device uses for broadcasts and unknown destinations.
 const FLOOD_MAC: &str = "00:00:00:00:00:00";
@@ -37,15 +37,18 @@ pub(super) fn remove_stale(
             commands.push(format!("route delete {cidr} table {OWNER_ID}"));
         }
     }
-    // Deleting a veth device also deletes its peer.
-    for link in kernel.links.iter().filter(|it| it.is_owned() && !it.ifname.starts_with("ncp")) {
+    // Deleting a veth device also deletes its peer, and deleting a tunnel the VXLAN device on it, which
+    // is newer.
+    let links = kernel.links.iter().rev();
+    for link in links.filter(|it| it.is_owned() && !it.ifname.starts_with("ncp")) {
         let name = &link.ifname;
         if let Some(network) = config.networks.iter().find(|it| bridge_name(it.number) == *name) {
             let wanted = addresses(network);
             for it in link.addr_info.iter().rev().filter(|it| !wanted.contains(it)) {
                 commands.push(format!("address delete {}/{} dev {name}", it.local, it.prefixlen));
             }
-        } else if !config.networks.iter().any(|network| is_uplink_of(link, network)) {
+        } else if !config.networks.iter().any(|it| is_uplink_of(link, it) || is_tunnel_of(link, it))
+        {
             commands.push(format!("link delete dev {name}"));
         }
     }
@@ -117,7 +120,10 @@ pub(super) fn set_up_uplink(
         NetworkLink::Vxlan { .. } => {
             // The kernel does not report a device's address family, so its alias records it.
             let (family, local) = underlay(network);
-            create(format!("type vxlan id {number} dstport 4789 local {local}"))?;
+            // Bound to its tunnel, the device cannot send in clear text, whatever the routes say.
+            let tunnel = network.tunnel.as_ref().map(|_| format!("dev {}", tunnel_name(number)));
+            let tunnel = tunnel.unwrap_or_default();
+            create(format!("type vxlan id {number} dstport 4789 local {local} {tunnel}"))?;
             if is_new {
                 ip(&format!("link set dev {name} alias {family}"))?;
             }
@@ -139,9 +145,14 @@ fn is_uplink_of(link: &Interface, network: &DesiredNetwork) -> bool {
         }
 }
 
+fn is_tunnel_of(link: &Interface, network: &DesiredNetwork) -> bool {
+    network.tunnel.is_some() && link.ifname == tunnel_name(network.number)
+}
+
 /// Returns the name and the unspecified address of the family in which the peers are reached.
 fn underlay(network: &DesiredNetwork) -> (&'static str, &'static str) {
     match network.peers.first() {
+        _ if network.tunnel.is_some() => ("wireguard", "0.0.0.0"),
         Some(IpAddr::V6(_)) => ("ipv6", "::"),
         _ => ("ipv4", "0.0.0.0"),
     }
@@ -165,7 +176,7 @@ fn set_peers(device: &str, peers: &[IpAddr]) -> Result<(), NetworkError> {
     missing.into_iter().try_for_each(|peer| change("append", FLOOD_MAC, peer))
 }
 
-fn bring_up(
+pub(super) fn bring_up(
     kernel: &KernelState,
     name: &str,
     mtu: u32,
@@ -235,7 +246,7 @@ fn mac(prefix: &str, number: u32) -> String {
 }
 
 /// Sets an IPv6 sysctl of `device`, unless the kernel has no IPv6 on it.
-fn ipv6_sysctl(device: &str, name: &str, value: &str) -> Result<(), NetworkError> {
+pub(super) fn ipv6_sysctl(device: &str, name: &str, value: &str) -> Result<(), NetworkError> {
     let key = format!("net/ipv6/conf/{device}/{name}");
     if Path::new("/proc/sys").join(&key).exists() { sysctl(&key, value) } else { Ok(()) }
 }

@@ -29,6 +29,7 @@ pub(crate) enum NetworkCommand {
     /// Create a network, and wait until the connected hosts have set it up
     #[command(after_help = "Examples:
   novacron network create apps --vxlan --nat --subnet 10.20.0.0/24 --subnet fd00:20::/64
+  novacron network create shops --vxlan --encrypted --hub dc1=203.0.113.7 --subnet 10.30.0.0/24
   novacron network create dmz --vlan 12 --uplink eno1 --subnet 192.0.2.0/24 --gateway 192.0.2.1
   novacron network create lan --bridge br0 --allow-project default")]
     Create {

@@ -4,6 +4,7 @@ use std::mem;
 use std::net::IpAddr;
 
 use novacron_protocol::network::hostname::GuestHostname;
+use novacron_protocol::network::wireguard::OverlayHub;
 use novacron_protocol::network::{
     AddressRange, AddressReservation, Cidr, NetworkLink, NetworkSpec, Subnet,
 };
@@ -20,6 +21,15 @@ pub(crate) struct NetworkSettings {
     /// Connect the hosts with a VXLAN overlay
     #[arg(long)]
     vxlan: bool,
+    /// Encrypt the overlay with WireGuard, as --hub and --wireguard-port also do
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    encrypted: Option<bool>,
+    /// Connect sites behind NAT through this host, which they reach at this address (repeatable)
+    #[arg(long, value_name = "HOST=ADDRESS", value_parser = parse_hub)]
+    hub: Vec<OverlayHub>,
+    /// Use this UDP port for WireGuard instead of 51820
+    #[arg(long, value_name = "PORT")]
+    wireguard_port: Option<u16>,
     /// Use this existing bridge of each host
     #[arg(long, conflicts_with_all = ["nat", "vxlan", "vlan", "uplink"])]
     bridge: Option<LocalName>,
@@ -47,7 +57,7 @@ pub(crate) struct NetworkSettings {
     /// Name VMs VM.PROJECT.DOMAIN instead of VM.PROJECT.novacron.internal
     #[arg(long)]
     domain: Option<GuestHostname>,
-    /// Set the guests' MTU instead of 1500, or 1450 for VXLAN
+    /// Set the guests' MTU instead of 1500, 1450 for VXLAN, or 1370 with encryption
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
     /// Use only hosts with this label (repeatable)
@@ -61,6 +71,13 @@ pub(crate) struct NetworkSettings {
     allow_project: Vec<Name>,
 }
 
+fn parse_hub(text: &str) -> Result<OverlayHub, &'static str> {
+    let hub = text.split_once('=').and_then(|(host, address)| {
+        Some(OverlayHub { host: host.parse().ok()?, address: address.parse().ok()? })
+    });
+    hub.ok_or("expected a host's name and an IP address, as in dc1=203.0.113.7")
+}
+
 /// A repeatable option whose list `network edit --clear` empties.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum NetworkList {
@@ -70,6 +87,7 @@ pub(crate) enum NetworkList {
     Dns,
     HostLabel,
     AllowProject,
+    Hub,
 }
 
 impl NetworkList {
@@ -81,6 +99,7 @@ impl NetworkList {
             Self::Dns => spec.dns_servers.clear(),
             Self::HostLabel => spec.host_selector = Labels::default(),
             Self::AllowProject => spec.projects.clear(),
+            Self::Hub => spec.encryption.iter_mut().for_each(|it| it.hubs.clear()),
         }
     }
 }
@@ -93,6 +112,19 @@ impl NetworkSettings {
     /// Overwrites the settings of `spec` for which an option was given.
     pub(super) fn apply(self, spec: &mut NetworkSpec) -> CliResult {
         spec.link = self.link(&spec.link)?;
+        let has_settings = !self.hub.is_empty() || self.wireguard_port.is_some();
+        if self.encrypted == Some(false) {
+            if has_settings {
+                return Err(CliError::new("--hub and --wireguard-port need encryption"));
+            }
+            spec.encryption = None;
+        } else if has_settings || self.encrypted.is_some() {
+            let encryption = spec.encryption.get_or_insert_default();
+            encryption.port = self.wireguard_port.unwrap_or(encryption.port);
+            if !self.hub.is_empty() {
+                encryption.hubs = self.hub;
+            }
+        }
         if !self.subnet.is_empty() {
             let old = mem::take(&mut spec.subnets);
             for cidr in self.subnet {

@@ -1,4 +1,5 @@
 //! Managed networks and security groups.
 
 pub mod managed;
+pub(crate) mod mesh;
 pub mod security_group;

@@ -39,7 +39,7 @@ function LinkFields({ spec }: { spec: Spec }) {
         label="Type"
         name="/spec/link"
         value={link.type}
-        onChange={(type) => spec.update({ link: LINKS[type] })}
+        onChange={(type) => spec.update({ link: LINKS[type], encryption: undefined })}
         options={[
           { value: "vxlan", label: "VXLAN overlay between hosts" },
           { value: "nat", label: "NAT on each host" },
@@ -48,7 +48,10 @@ function LinkFields({ spec }: { spec: Spec }) {
         ]}
       />
       {link.type === "vxlan" && (
-        <CheckboxField label="Outbound NAT" {...bind(link).field<boolean>("nat", false)} />
+        <>
+          <CheckboxField label="Outbound NAT" {...bind(link).field<boolean>("nat", false)} />
+          <EncryptionFields spec={spec} />
+        </>
       )}
       {link.type === "bridge" && (
         <TextField label="Bridge" required {...bind(link).text("bridge")} />
@@ -63,6 +66,50 @@ function LinkFields({ spec }: { spec: Spec }) {
             {...bind(link).number("vlan")}
           />
         </div>
+      )}
+    </>
+  );
+}
+
+function EncryptionFields({ spec }: { spec: Spec }) {
+  const { encryption } = spec.value;
+  const fields =
+    encryption &&
+    new Binding(encryption, "/spec/encryption", (encryption) => spec.update({ encryption }));
+  return (
+    <>
+      <CheckboxField
+        label="Encrypt with WireGuard"
+        name="/spec/encryption"
+        value={Boolean(encryption)}
+        onChange={(isOn) => spec.update({ encryption: isOn ? {} : undefined })}
+      />
+      {fields && (
+        <>
+          <NumberField
+            label="WireGuard port"
+            placeholder="51820"
+            {...bounds.OverlayEncryption.port}
+            {...fields.number("port")}
+          />
+          <DeviceList
+            noun="hub"
+            initial={{ host: "", address: "" }}
+            {...fields.field<Schema<"OverlayHub">[]>("hubs", [])}
+          >
+            {(it) => (
+              <div className="vm-form-fields">
+                <TextField label="Host" required {...it.text("host")} />
+                <TextField
+                  label="Public address"
+                  hint="Where sites behind NAT reach the host"
+                  required
+                  {...it.text("address")}
+                />
+              </div>
+            )}
+          </DeviceList>
+        </>
       )}
     </>
   );

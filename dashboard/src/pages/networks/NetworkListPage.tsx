@@ -34,7 +34,7 @@ export default function NetworkListPage() {
         columns={[
           { header: "Name", cell: (it) => <Link to={paths.network(it.name)}>{it.name}</Link> },
           { header: "Hosts", width: 130, cell: (it) => <NetworkBadge status={it.status} /> },
-          { header: "Type", secondary: true, cell: (it) => describeLink(it.spec.link) },
+          { header: "Type", secondary: true, cell: (it) => describeLink(it.spec) },
           {
             header: "Subnets",
             secondary: true,

@@ -30,7 +30,7 @@ function Settings({ spec, status }: Network) {
     <Card title="Settings">
       <Properties
         items={[
-          ["Type", describeLink(spec.link)],
+          ["Type", describeLink(spec)],
           ["Projects", spec.projects?.join(", ") || "all"],
           ["Host labels", <Labels key="labels" labels={spec.host_selector} />],
           ["DHCP and DNS", spec.dhcp && status.subnets[0] ? "on" : "off"],

@@ -11,7 +11,7 @@ export const NETWORK_PATH = "/api/v1/networks/{network}";
 export const POLLING = { pollMs: 5000 };
 
 /** Describes how a network is connected, as in "VLAN 12 on eno1". */
-export function describeLink(link: Schema<"NetworkLink">) {
+export function describeLink({ link, encryption }: Schema<"NetworkSpec">) {
   switch (link.type) {
     case "bridge":
       return `Bridge ${link.bridge}`;
@@ -20,7 +20,7 @@ export function describeLink(link: Schema<"NetworkLink">) {
     case "nat":
       return "NAT";
     case "vxlan":
-      return link.nat ? "VXLAN with NAT" : "VXLAN";
+      return `${encryption ? "Encrypted " : ""}VXLAN${link.nat ? " with NAT" : ""}`;
   }
 }
 

@@ -8,6 +8,7 @@ use novacron_protocol::site::status::HostLossTolerance;
 use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::Lab;
 use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::shop::shell;
 use novacron_tests::wait;
 
 use super::{LIMIT, join_all, with_shop};
@@ -50,12 +51,12 @@ fn quiet_hosts_keep_one_session_take_commands_and_fail_over() -> Result<()> {
         // Cut off from the other members, the leader steps down but keeps the hosts' sessions.
         let others = "ip saddr 10.77.0.11-10.77.0.13 iifname != lo drop;";
         let chain = format!("type filter hook input priority 0; {others}");
-        let deposed = &lab.member_mut(&leader)?.space;
-        deposed.shell(&format!("nft 'table ip cut {{ chain input {{ {chain} }}; }}'"))?;
+        let deposed = &lab.member_mut(&leader)?.net;
+        shell(deposed, &format!("nft 'table ip cut {{ chain input {{ {chain} }}; }}'"))?;
         let other = fleet.via(if leader == "m1" { 2 } else { 1 });
         wait::for_true("an election", LIMIT, || Ok(other.leader()? != leader))?;
         wait::until("a command past the old leader", LIMIT, || other.console("till").map(Some))?;
-        deposed.shell("nft delete table ip cut")?;
+        shell(deposed, "nft delete table ip cut")?;
 
         let leader = other.leader()?;
         lab.member_mut(&leader)?.daemon.kill()?;

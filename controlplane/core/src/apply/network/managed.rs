@@ -42,6 +42,7 @@ impl Lifecycle for NetworkSpec {
         tx.modify::<Self, _>(new.id, |_, status| status.number = number);
         tx.network_ledger.last_number = number;
         tx.refresh_ports(new.id, orphans);
+        tx.publish_mesh(new.id);
         tx.resend_desired(tx.hosts_getting(new.id));
         Ok(outcome)
     }
@@ -56,6 +57,9 @@ impl Lifecycle for NetworkSpec {
             let vms = tx.vms_on_network(new.id, None).map(|vm| vm.meta.id).collect();
             tx.refresh_ports(new.id, vms);
         }
+        if old.spec.encryption.is_some() || new.spec.encryption.is_some() {
+            tx.publish_peers(new.id);
+        }
         if old.spec != new.spec {
             hosts.extend(tx.hosts_getting(new.id));
             tx.resend_desired(hosts);
@@ -67,6 +71,7 @@ impl Lifecycle for NetworkSpec {
         let id = network.meta.id;
         tx.resend_desired(tx.hosts_getting(id));
         tx.network_ledger.peers.remove(&id);
+        tx.network_ledger.meshes.remove(&id);
         Ok(tx.delete(network))
     }
 }
@@ -102,6 +107,13 @@ impl Transaction<'_> {
             }
             if spec.link.is_physical() && spec.link == other.spec.link {
                 return Err(conflict!("{other} already uses {}", spec.link).on("link"));
+            }
+            let taken = |one: &NetworkSpec, other: &NetworkSpec| {
+                one.encryption.as_ref().map(|it| it.port).filter(|it| other.takes_udp_port(*it))
+            };
+            if let Some(port) = taken(spec, &other.spec).or(taken(&other.spec, spec)) {
+                let rejection = conflict!("{other} already uses UDP port {port}; choose another");
+                return Err(rejection.on("encryption/port"));
             }
             for (at, forward) in spec.forwards.iter().enumerate() {
                 if other.spec.forwards.iter().any(|it| it.conflicts_with(forward)) {

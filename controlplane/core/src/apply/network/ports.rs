@@ -13,7 +13,7 @@ use crate::apply::transaction::Transaction;
 use crate::outcome::Rejection;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
-use crate::resources::network::managed::PublishedVm;
+use crate::resources::network::managed::{Network, PublishedVm};
 use crate::resources::vm::Vm;
 
 impl Transaction<'_> {
@@ -60,6 +60,7 @@ impl Transaction<'_> {
             };
         }
         affected.into_iter().for_each(|network| self.publish_peers(network));
+        self.follow_mesh_hosts();
         let hosts = BTreeSet::from_iter(with_new_ports.iter().flat_map(|it| self.hosts_using(*it)));
         self.resend_desired(hosts);
     }
@@ -77,7 +78,10 @@ impl Transaction<'_> {
 
     /// Updates the VXLAN endpoints of network `id`, and tells its hosts if they have changed.
     pub(crate) fn publish_peers(&mut self, id: ObjectId) {
-        if !self.network(id).is_some_and(|network| network.spec.link.is_overlay()) {
+        self.publish_mesh(id);
+        let is_plain = |it: &Network| it.spec.link.is_overlay() && it.spec.encryption.is_none();
+        if !self.network(id).is_some_and(is_plain) {
+            self.network_ledger.peers.remove(&id);
             return;
         }
         let hosts = Vec::from_iter(self.hosts_using(id));

@@ -15,6 +15,7 @@ use novacron_protocol::version::Version;
 use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
 use serde::{Deserialize, Serialize};
 
+use super::mesh::Mesh;
 use crate::resources::host::Host;
 use crate::resources::vm::Vm;
 use crate::store::{Object, Spec};
@@ -22,6 +23,7 @@ use crate::store::{Object, Spec};
 // Upper bounds of encoded sizes in a desired set. A forward has one entry per address family.
 const REMOTE_PORT_BYTES: usize = 240;
 const PEER_BYTES: usize = 40;
+const TUNNEL_PEER_BYTES: usize = 260;
 const FORWARD_BYTES: usize = 160;
 
 /// A managed network.
@@ -53,6 +55,9 @@ pub(crate) struct NetworkLedger {
     pub(crate) vms: OrdMap<VmId, Arc<PublishedVm>>,
     /// The endpoints of the hosts with VMs on each overlay network.
     pub(crate) peers: OrdMap<ObjectId, Vec<IpAddr>>,
+    /// Takes the place of `peers` for each encrypted overlay.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) meshes: OrdMap<ObjectId, Arc<Mesh>>,
 }
 
 /// The properties of a VM that affect the desired sets of other hosts.
@@ -108,6 +113,9 @@ impl Network {
         let link = &self.spec.link;
         let bytes = usize::from(link.spans_hosts()) * ports * REMOTE_PORT_BYTES
             + usize::from(link.is_overlay()) * HOSTS_PER_NETWORK_MAX * PEER_BYTES
+            + usize::from(self.spec.encryption.is_some())
+                * HOSTS_PER_NETWORK_MAX
+                * TUNNEL_PEER_BYTES
             + usize::from(link.has_nat()) * NETWORK_LIST_MAX * FORWARD_BYTES;
         ByteCount(bytes as u64)
     }
@@ -121,7 +129,7 @@ impl Vm {
 
 impl Host {
     pub(crate) fn network_report(&self) -> Option<&NetworkReport> {
-        self.status.inventory.as_ref()?.managed_networks.as_ref()
+        self.status.inventory.as_ref()?.managed_networks.as_deref()
     }
 
     pub(crate) fn network_health(&self, network: ObjectId) -> Option<&NetworkHealth> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use novacron_protocol::network::status::{NetworkFailure, NetworkStatus, PortView};
+use novacron_protocol::network::wireguard::OverlayHub;
 use novacron_protocol::network::{
     DesiredForward, DesiredNetwork, NetworkHealth, NetworkPort, PortForward, RemotePort,
 };
@@ -99,6 +100,11 @@ impl State {
             peers = self.network_ledger.peers.get(&id).cloned().unwrap_or_default();
             peers.retain(|peer| Some(*peer) != host.vxlan_endpoint());
         }
+        let tunnel = spec.encryption.as_ref().map(|encryption| {
+            let mesh = self.network_ledger.meshes.get(&id).cloned().unwrap_or_default();
+            peers = mesh.vxlan_peers(encryption, host.meta.id);
+            mesh.tunnel(encryption, host.meta.id)
+        });
         for forward in &spec.forwards {
             let PortForward { protocol, host_port, port, .. } = *forward;
             let vm = self.resources.vms.by_name(forward.project.as_str(), &forward.vm);
@@ -131,8 +137,46 @@ impl State {
             domain: spec.effective_domain(),
             remote_ports,
             peers,
+            tunnel,
             forwards,
         }
+    }
+
+    /// Returns the hubs of `network` in the order of its spec, as far as they exist and it selects them.
+    pub(crate) fn overlay_hubs<'a>(
+        &'a self,
+        network: &'a Network,
+    ) -> impl Iterator<Item = &'a Host> {
+        let hubs = network.spec.encryption.iter().flat_map(|it| &it.hubs);
+        hubs.filter_map(|hub| self.host_by_name(&hub.host)).filter(|host| network.selects(host))
+    }
+
+    /// Describes what keeps an overlay from connecting its hosts securely.
+    fn overlay_warnings(&self, network: &Network) -> Vec<String> {
+        let (id, mut warnings) = (network.meta.id, Vec::new());
+        let users = || self.hosts_using(id).filter_map(|it| self.host(it));
+        let Some((spec, mesh)) =
+            network.spec.encryption.as_ref().zip(self.network_ledger.meshes.get(&id))
+        else {
+            let sites = BTreeSet::from_iter(users().map(|it| it.meta.labels.value(SITE_LABEL)));
+            let is_exposed = network.spec.link.is_overlay() && sites.len() > 1;
+            return Vec::from_iter(
+                is_exposed.then(|| "the traffic between sites is not encrypted".to_owned()),
+            );
+        };
+        for OverlayHub { host, .. } in &spec.hubs {
+            match self.overlay_hubs(network).find(|it| it.meta.name == *host) {
+                None => warnings.push(format!("hub {host} is no host of this network")),
+                Some(hub) if hub.is_connected() => {}
+                Some(_) => warnings.push(format!("hub {host} is not connected")),
+            }
+        }
+        let missing =
+            users().filter(|host| !host.is_revoked() && mesh.node(host.meta.id).is_none());
+        warnings.extend(missing.map(|host| {
+            format!("host {} is cut off: it has no WireGuard key of its own", host.meta.name)
+        }));
+        warnings
     }
 
     /// Whether a NIC before `port` may give the guest its default route for the family of `address`.
@@ -156,6 +200,7 @@ impl State {
             number: network.status.number,
             vms: self.resources.vms.ids_with_key(&VmKey::Network(id)).len() as u64,
             subnets: network.spec.subnets.iter().map(|it| self.subnet_usage(network, it)).collect(),
+            warnings: self.overlay_warnings(network),
             ..NetworkStatus::default()
         };
         let hosts = match network.spec.host_selector.value(SITE_LABEL) {

@@ -8,6 +8,7 @@ use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::network::security::SecurityGroupSpec;
+use novacron_protocol::network::wireguard::{OverlayEncryption, OverlayHub, WireGuardKey};
 use novacron_protocol::network::{
     AddressReservation, DesiredNetwork, ForwardProtocol, NetworkHealth, NetworkLink, NetworkPort,
     NetworkSpec, PortForward,
@@ -361,4 +362,65 @@ fn subnet_in_use_grows_around_its_gateway_and_server() {
         let after = desired(&lab, 1).subnets.remove(0);
         assert_eq!((after.gateway, after.server), (before.gateway, before.server));
     }
+}
+
+fn encrypted(subnet: &str, hubs: &[&str]) -> NetworkSpec {
+    let hub =
+        |(host, n): (&&str, u8)| OverlayHub { host: name(host), address: [203, 0, 113, n].into() };
+    let hubs = hubs.iter().zip(1..).map(hub).collect();
+    NetworkSpec { encryption: Some(OverlayEncryption { port: 51_820, hubs }), ..overlay(&[subnet]) }
+}
+
+fn report_key(lab: &mut Fixture, n: u128, key: u8) {
+    let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
+    inventory.managed_networks.as_mut().unwrap().wireguard_key = Some(WireGuardKey([key; 32]));
+    lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
+}
+
+/// Lists each WireGuard peer of host `on` with the number of hosts that are reached through it.
+fn tunnel_peers(lab: &Fixture, on: u128) -> Vec<(u8, usize)> {
+    let peers = desired(lab, on).tunnel.unwrap().peers;
+    let mut peers = Vec::from_iter(peers.iter().map(|it| (it.key.0[0], it.addresses.len())));
+    peers.sort_unstable();
+    peers
+}
+
+#[test]
+fn encrypted_overlay_follows_keys_hubs_and_revocation() {
+    let mut lab = fleet(encrypted("10.1.0.0/24", &[]));
+    lab.add_host(4, 64, 64);
+    report(&mut lab, 4, &NetworkHealth::Ready);
+    for n in 1..=4 {
+        lab.label(n, [format!("site=s{n}").as_str()]);
+    }
+    run(&mut lab, 1, 1, &[]);
+    run(&mut lab, 2, 2, &[]);
+    // A host without a key, such as one of an older version, must not send in clear text.
+    assert!(desired(&lab, 1).peers.is_empty());
+    report_key(&mut lab, 2, 2);
+    report_key(&mut lab, 1, 2);
+    assert_eq!([1, 2].map(|n| desired(&lab, n).tunnel.unwrap().address.is_some()), [false, true]);
+    assert_eq!(resent(&mut lab, |lab| report_key(lab, 1, 1)), [1, 2]);
+    assert_eq!((tunnel_peers(&lab, 1), desired(&lab, 1).peers.len()), (vec![(2, 1)], 1));
+
+    let hubs = [3, 4].map(|n| lab.state.host(host(n)).unwrap().meta.name.to_string());
+    let spec = encrypted("10.1.0.0/24", &[&hubs[0], &hubs[1]]);
+    lab.apply(Command::update(manifest(1, spec), None)).unwrap();
+    assert_eq!(resent(&mut lab, |lab| report_key(lab, 3, 3)), [1, 2, 3]);
+    report_key(&mut lab, 4, 4);
+    assert_eq!(tunnel_peers(&lab, 1), [(3, 2), (4, 1)]);
+    assert_eq!(tunnel_peers(&lab, 3), [(1, 1), (2, 1), (4, 1)]);
+    assert!(desired(&lab, 3).peers.is_empty(), "a hub without VMs gets no frames");
+
+    for to in [Connectivity::Disconnected, Connectivity::Connected] {
+        resent(&mut lab, |lab| {
+            lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(3), to)] }).unwrap();
+        });
+        assert_eq!(tunnel_peers(&lab, 1), [(3, 1), (4, 2)]);
+    }
+    lab.apply(HostCommand::Revoke { host: host(2) }).unwrap();
+    assert_eq!((tunnel_peers(&lab, 1), desired(&lab, 1).peers), (vec![(3, 1), (4, 1)], vec![]));
+
+    let second = Command::create(manifest(2, encrypted("10.2.0.0/24", &[])));
+    assert_eq!(field(lab.apply(second)).0, "/spec/encryption/port");
 }
