@@ -329,8 +329,8 @@ impl BackupRunner {
             vm => vm.cloned(),
         };
         // The rest of the disks is assumed to hold as much new data as the part that is done.
-        let remaining = Box::new(move |_| {
-            let (done, stored) = (progress.done_bytes(), u128::from(progress.stored_bytes()));
+        let remaining = Box::new(move |moved: ByteCount| {
+            let (done, stored) = (progress.done_bytes(), u128::from(moved.0));
             let left = u128::from(progress.total_bytes().saturating_sub(done));
             (stored * left).checked_div(done.into())?.try_into().ok().map(ByteCount)
         });

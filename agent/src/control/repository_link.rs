@@ -1,6 +1,9 @@
 //! Reaches backup repositories through the members.
 
+use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use novacron_protocol::backup::keys::{DerivedKey, KeyScope};
@@ -12,6 +15,7 @@ use novacron_repository::access::MemberLink;
 use novacron_repository::store::StoreError;
 use novacron_transport::{Links, Session};
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::runtime::Handle;
 
 /// Time for one pack at about 20 kbit/s. A lost session ends a call much sooner.
@@ -40,7 +44,7 @@ impl RepositoryLink {
     fn call(
         &self,
         request: &CallRequest,
-        body: &[u8],
+        body: PacedBody<'_>,
     ) -> Result<(CallResponse, Vec<u8>), StoreError> {
         let links = self.links.get().and_then(Weak::upgrade);
         let (mut sessions, preferred) =
@@ -64,10 +68,31 @@ impl RepositoryLink {
     }
 }
 
+/// The body of a request. `pace` may block, because the backup's own thread polls it.
+#[derive(Clone, Copy)]
+struct PacedBody<'a> {
+    rest: &'a [u8],
+    pace: &'a (dyn Fn(usize) + Sync),
+}
+
+impl AsyncRead for PacedBody<'_> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let (part, rest) = self.rest.split_at(self.rest.len().min(buffer.remaining()));
+        (self.pace)(part.len());
+        buffer.put_slice(part);
+        self.rest = rest;
+        Poll::Ready(Ok(()))
+    }
+}
+
 async fn call_one(
     session: &Session,
     request: &CallRequest,
-    body: &[u8],
+    body: PacedBody<'_>,
 ) -> Result<(CallResponse, Vec<u8>), StoreError> {
     let lost = |error: &dyn ToString| StoreError::Unavailable(error.to_string());
     let called = session.call_with_body(TrafficClass::Bulk, request, body, TIMEOUT).await;
@@ -88,11 +113,22 @@ async fn call_one(
 
 impl MemberLink for RepositoryLink {
     fn access(&self, request: ObjectRequest, body: &[u8]) -> Result<Vec<u8>, StoreError> {
-        Ok(self.call(&CallRequest::RepositoryObject(Box::new(request)), body)?.1)
+        self.access_paced(request, body, &drop)
+    }
+
+    fn access_paced(
+        &self,
+        request: ObjectRequest,
+        rest: &[u8],
+        pace: &(dyn Fn(usize) + Sync),
+    ) -> Result<Vec<u8>, StoreError> {
+        let request = CallRequest::RepositoryObject(Box::new(request));
+        Ok(self.call(&request, PacedBody { rest, pace })?.1)
     }
 
     fn key(&self, repository: ObjectId, scope: KeyScope) -> Result<DerivedKey, StoreError> {
-        match self.call(&CallRequest::RepositoryKey { repository, scope }, &[])?.0 {
+        let body = PacedBody { rest: &[], pace: &drop };
+        match self.call(&CallRequest::RepositoryKey { repository, scope }, body)?.0 {
             CallResponse::RepositoryKey(key) => Ok(key),
             _ => Err(StoreError::Other("unexpected response from a member".to_owned())),
         }

@@ -50,8 +50,8 @@ impl MemberLink for PacedLink {
         if body.len() > METADATA_BYTES_MAX && self.transfer.all.is_quota_spent() {
             return Err(StoreError::Other("the quota of the site's uplink is spent".to_owned()));
         }
-        let response = self.inner.access(request, body)?;
-        pace(&self.transfer, body.len() + response.len());
+        let response = self.inner.access_paced(request, body, &|len| pace(&self.transfer, len))?;
+        pace(&self.transfer, response.len());
         Ok(response)
     }
 

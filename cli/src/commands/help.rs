@@ -21,7 +21,7 @@ const ROOT: &Headings = &[
 
 const VM: &Headings = &[
     ("Daily work", "create list show start stop restart delete"),
-    ("Guest access", "ssh console vnc exec copy screenshot metrics"),
+    ("Guest access", "ssh port-forward console vnc exec copy screenshot metrics"),
     ("Configuration", "edit resize disk nic cdrom boot-order rename plan apply user-data"),
     ("Copies and protection", "snapshot clone export recover protect unprotect"),
     ("Placement", "migrate explain estimate repin resolve-migration"),

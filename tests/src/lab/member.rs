@@ -19,7 +19,7 @@ pub struct Member {
     config: PathBuf,
     data: PathBuf,
     binary: PathBuf,
-    pub net: NetNamespace,
+    net: NetNamespace,
     pub daemon: Daemon,
 }
 

@@ -31,7 +31,7 @@ type Lookup = fn(&State, &Name, &str) -> Option<ResourceId>;
 
 /// The kinds that a role in a site may list and show, each with the actions that it opens.
 const SITE_ROUTES: &[(&str, Lookup, &[&str])] = &[
-    ("sites", lookup::<SiteSpec>, &[]),
+    ("sites", lookup::<SiteSpec>, &["uplink"]),
     ("networks", lookup::<NetworkSpec>, &[]),
     ("pools", lookup::<StoragePoolSpec>, &[]),
     ("repositories", lookup::<RepositorySpec>, &[]),
@@ -55,6 +55,7 @@ const VM_ACTIONS: &[&str] = &[
     "console",
     "serial",
     "vnc",
+    "tcp",
     "screenshot",
     "exec",
     "file",

@@ -21,6 +21,17 @@ pub trait MemberLink: fmt::Debug + Send + Sync {
     /// Has a member run [`serve`].
     fn access(&self, request: ObjectRequest, body: &[u8]) -> Result<Vec<u8>, StoreError>;
 
+    /// Like [`Self::access`], and calls `pace` with the size of each part of `body` that it sends.
+    fn access_paced(
+        &self,
+        request: ObjectRequest,
+        body: &[u8],
+        pace: &(dyn Fn(usize) + Sync),
+    ) -> Result<Vec<u8>, StoreError> {
+        pace(body.len());
+        self.access(request, body)
+    }
+
     /// Fetches the key of a scope from which one of the host's VMs is being restored.
     fn key(&self, repository: ObjectId, scope: KeyScope) -> Result<DerivedKey, StoreError>;
 }

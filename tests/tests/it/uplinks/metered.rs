@@ -49,14 +49,16 @@ fn quiet_hosts_keep_one_session_take_commands_and_fail_over() -> Result<()> {
         ensure!(fleet.cli.run_line(query)?.contains("h2"));
 
         // Cut off from the other members, the leader steps down but keeps the hosts' sessions.
-        let others = "ip saddr 10.77.0.11-10.77.0.13 iifname != lo drop;";
-        let chain = format!("type filter hook input priority 0; {others}");
-        let deposed = &lab.member_mut(&leader)?.net;
-        shell(deposed, &format!("nft 'table ip cut {{ chain input {{ {chain} }}; }}'"))?;
+        let (own, all) = (format!("10.77.0.1{}", &leader[1..]), "10.77.0.11-10.77.0.13");
+        let chain = format!(
+            "type filter hook input priority 0; ip saddr {own} ip daddr {own} accept;
+             ip saddr {all} ip daddr {own} drop; ip saddr {own} ip daddr {all} drop;"
+        );
+        shell(&lab.network.net, &format!("nft 'table ip cut {{ chain members {{ {chain} }}; }}'"))?;
         let other = fleet.via(if leader == "m1" { 2 } else { 1 });
         wait::for_true("an election", LIMIT, || Ok(other.leader()? != leader))?;
         wait::until("a command past the old leader", LIMIT, || other.console("till").map(Some))?;
-        shell(deposed, "nft delete table ip cut")?;
+        shell(&lab.network.net, "nft delete table ip cut")?;
 
         let leader = other.leader()?;
         lab.member_mut(&leader)?.daemon.kill()?;

@@ -30,7 +30,7 @@ fn backup_replica_and_migration_stay_within_the_cap_and_are_listed() -> Result<(
         let (fleet, cli) = (lab.fleet(), lab.cli());
         fleet.import_with_disk("os", &lab.guest, "")?;
         cli.run_line("host cordon h2")?;
-        for (vm, replicate) in [("saved", "replicate = '1m'"), ("moved", "")] {
+        for (vm, replicate) in [("saved", ""), ("copied", "replicate = '1m'"), ("moved", "")] {
             lab.create_vm(&format!(
                 "name = '{vm}'\nimage = 'os'\nmemory = '128MiB'\nplacement.across_sites = true\n\
                  disks = [{{ name = 'data', size = '64MiB' }}]\n{replicate}"

@@ -422,5 +422,5 @@ fn encrypted_overlay_follows_keys_hubs_and_revocation() {
     assert_eq!((tunnel_peers(&lab, 1), desired(&lab, 1).peers), (vec![(3, 1), (4, 1)], vec![]));
 
     let second = Command::create(manifest(2, encrypted("10.2.0.0/24", &[])));
-    assert_eq!(field(lab.apply(second)).0, "/spec/encryption/port");
+    assert_eq!(field(lab.apply(second)).0, "encryption/port");
 }
