@@ -119,7 +119,7 @@ bench-encryption: ## Compare start, backup and migration of an encrypted and a p
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
 	"$$NOVACRON_BIN_DIR/novacron-bench" encryption
 
-bench-uplink: ## Measure the traffic of idle hosts and the missed deadlines of a busy uplink (root); TRACES=DIR
+bench-uplink: ## Measure the traffic of idle hosts and the missed deadlines of a busy uplink (root); TRACES=DIR, CASES=failover,relay
 	@packaging/setup.sh build lab
 	$(if $(NOVACRON_BIN_DIR),,$(BUILD_BENCH))
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"

@@ -1,6 +1,6 @@
 //! The agent's configuration file, `agent.toml`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::{NonZeroU8, NonZeroU16};
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::wire::agent::HEARTBEAT_INTERVAL_MAX;
 use novacron_protocol::{ByteCount, Labels, LocalName, Name, VcpuCount};
 use novacron_transport::pba::BandwidthCaps;
+use novacron_transport::uplinks::UplinkConfig;
 use serde::{Deserialize, Deserializer, de};
 
 use crate::fencing::daemon::is_watchdog;
@@ -51,6 +52,9 @@ pub struct Config {
     /// Bandwidth caps of the site's link, shared by its hosts. Unlimited by default.
     #[serde(default, deserialize_with = "caps")]
     pub link_caps: Option<BandwidthCaps>,
+    /// The host's ways to the members, if it has several.
+    #[serde(default)]
+    pub uplinks: Vec<UplinkConfig>,
     /// URL of the HTTP proxy. Defaults to the variables `https_proxy` and `http_proxy`.
     proxy: Option<String>,
     /// Comma-separated domains, addresses and subnets that are reached without `proxy`.
@@ -135,6 +139,7 @@ const INTERVAL_MS_MAX: u64 = 3_600_000;
 const CPU_OVERCOMMIT_MAX: u32 = 64;
 /// Upper bound for `multifd`, equal to the maximum number of compression threads.
 const MULTIFD_MAX: u8 = 4;
+const UPLINKS_MAX: usize = 8;
 
 impl Config {
     /// Loads and validates the file at `path`, applying overrides from the environment `variables`.
@@ -265,6 +270,10 @@ impl Config {
         }
         if let Some(found) = self.multifd.filter(|count| count.get() > MULTIFD_MAX) {
             return Err(format!("multifd must be 1 to {MULTIFD_MAX}, not {found}"));
+        }
+        let interfaces = BTreeSet::from_iter(self.uplinks.iter().map(|it| &it.interface));
+        if interfaces.len() < self.uplinks.len() || interfaces.len() > UPLINKS_MAX {
+            return Err(format!("uplinks must name at most {UPLINKS_MAX} interfaces, each once"));
         }
         if !self.hypervisor.contains(':') {
             return Err(format!("hypervisor must be a URI, not {:?}", self.hypervisor));

@@ -57,6 +57,7 @@ use novacron_protocol::{Generation, HostId, MemberId, Millis, Name, VmId};
 use novacron_repository::access::{StepServer, StoreClient};
 use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
+use novacron_transport::uplinks::Uplinks;
 use novacron_transport::{AllMembersGuard, Identity, IdentityStore};
 use replica_tracker::ReplicationTracker;
 use reporter::Reporter;
@@ -164,6 +165,7 @@ pub async fn run_with(
     };
     keys.record_host(host_id).map_err(HostKeyError::from)?;
     let identity = IdentityStore::new(identity);
+    Uplinks::install(&config.uplinks);
     let members = MembersFile::open(&data_dir)?;
     let bind = || {
         uplink::bind(&identity, config.port, members.list())

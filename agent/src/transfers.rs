@@ -18,6 +18,7 @@ use novacron_protocol::site::transfer::{
     HOST_TRANSFERS_MAX, TransferClass, TransferDirection, TransferOrder, TransferReport,
 };
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
+use novacron_transport::uplinks::Uplinks;
 use novacron_transport::{CloseReason, Session};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -233,6 +234,11 @@ impl Transfers {
         (rates, std::mem::take(&mut register.direct))
     }
 
+    /// Whether a running guest waits for transfer `id`.
+    pub(crate) fn blocks_guest(&self, id: u32) -> bool {
+        self.0.lock().active.get(&id).is_some_and(|it| it.spec.class.blocks_guest())
+    }
+
     /// Sets the parts of the site's cap for these transfers, and `spare` for new ones.
     pub(crate) fn set_caps(
         &self,
@@ -303,8 +309,13 @@ impl ActiveTransfer {
 
     fn enforce(&mut self) {
         let held = self.order.and_then(|it| it.rate_max);
-        let limit =
-            [held, self.cap, self.peer_limit].into_iter().flatten().min().map(|it| it.max(CAP_MIN));
+        let waits =
+            !self.spec.class.blocks_guest() && Uplinks::get().is_some_and(Uplinks::defers_bulk);
+        let limit = [held, waits.then_some(CAP_MIN), self.cap, self.peer_limit]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|it| it.max(CAP_MIN));
         if self.limit_tx.send_if_modified(|old| std::mem::replace(old, limit) != limit) {
             self.limiter.limit = limit;
             let sender =

@@ -14,6 +14,7 @@ tests:
       - { series: 'novacron_agent_clock_offset_seconds{host="h1"}', values: '4+0x90' }
       - { series: 'novacron_link_quota_used_ratio{host="h1",site="shop"}', values: '0.79+0x90' }
       - { series: 'novacron_link_late_transfers{host="h1"}', values: '0+0x90' }
+      - { series: 'novacron_link_interface_failed{host="h1"}', values: '0+0x90' }
       - { series: 'novacron_host_filesystem_avail_bytes{host="h1"}', values: '2000-1x90' }
       - { series: 'novacron_host_pool_avail_bytes{host="h1"}', values: '2000-1x90' }
       - { series: 'novacron_host_pool_size_bytes{host="h1"}', values: '2000+0x90' }
@@ -47,6 +48,7 @@ tests:
       - { series: 'novacron_agent_clock_offset_seconds{host="h1"}', values: '-6+0x90' }
       - { series: 'novacron_link_quota_used_ratio{host="h1",site="shop"}', values: '0.81+0x90' }
       - { series: 'novacron_link_late_transfers{host="h1"}', values: '1+0x90' }
+      - { series: 'novacron_link_interface_failed{host="h1"}', values: '1+0x90' }
       - { series: 'novacron_host_filesystem_avail_bytes{host="h1"}', values: '100-1x90' }
       - { series: 'novacron_host_pool_avail_bytes{host="h1"}', values: '100-1x90' }
       - { series: 'novacron_host_pool_size_bytes{host="h1"}', values: '2000+0x90' }
@@ -78,6 +80,7 @@ tests:
           - { labels: '{alertname="NovaCronPoolFull"}', value: 1 }
           - { labels: '{alertname="NovaCronLinkLoss"}', value: 1 }
           - { labels: '{alertname="NovaCronLinkDeadline"}', value: 1 }
+          - { labels: '{alertname="NovaCronLinkFailed"}', value: 1 }
           - { labels: '{alertname="NovaCronLinkQuota"}', value: 1 }
           - { labels: '{alertname="NovaCronLinkRtt"}', value: 1 }
           - { labels: '{alertname="NovaCronVmSteal"}', value: 1 }

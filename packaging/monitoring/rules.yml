@@ -57,6 +57,12 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "The uplink is too slow for a replica, backup or upgrade" }
+      - alert: NovaCronLinkFailed
+        expr: |
+          avg_over_time(novacron_link_interface_failed[5m]) > 0.5
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "One of the host's uplinks has failed" }
       - alert: NovaCronLinkQuota
         expr: |
           max by (site) (novacron_link_quota_used_ratio) > 0.8

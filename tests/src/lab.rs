@@ -26,6 +26,7 @@ pub mod ceph;
 pub mod cli;
 pub mod copies;
 pub mod counter;
+pub mod echo;
 pub mod federation;
 pub mod fleet;
 pub mod guest;
@@ -42,6 +43,7 @@ mod reaper;
 pub mod shop;
 pub mod teardown;
 pub mod testing;
+pub mod two_uplinks;
 
 use agent::Host;
 use binaries::Binaries;

@@ -23,6 +23,7 @@ pub mod renew;
 pub mod session;
 pub mod stats;
 pub mod telemetry;
+pub mod uplinks;
 pub mod web;
 
 pub use close::CloseReason;

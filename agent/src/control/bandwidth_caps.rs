@@ -22,6 +22,7 @@ use novacron_protocol::wire::site_link::LinkGrant;
 use novacron_protocol::{Bitrate, ByteCount, Timestamp};
 use novacron_transport::Session;
 use novacron_transport::pba::{BandwidthCaps, HostShare, demand, divide};
+use novacron_transport::uplinks::Uplinks;
 
 use crate::files;
 use crate::transfers::Transfers;
@@ -124,13 +125,18 @@ impl CappedLink {
         self.caps = caps;
     }
 
+    fn current_caps(&self) -> BandwidthCaps {
+        let caps = self.caps.clone();
+        if is_on_flat_rate() { caps.without_quotas() } else { caps }
+    }
+
     pub(crate) fn set_metered(&mut self, is_metered: bool) {
         self.share.set_metered(is_metered);
     }
 
     /// Returns when the site's quota renews, if it is used up.
     pub(crate) fn quota_spent_until(&self, at: Timestamp) -> Option<Timestamp> {
-        let quota = self.share.remaining_quota(&self.caps, at)?;
+        let quota = self.share.remaining_quota(&self.current_caps(), at)?;
         (quota.remaining == ByteCount::ZERO).then_some(quota.renewed_at)
     }
 
@@ -149,13 +155,20 @@ impl CappedLink {
     ) {
         let now = clock::since_boot();
         let bytes = self.measure(now, sessions);
+        let bytes = if is_on_flat_rate() { ByteCount::ZERO } else { bytes };
         self.share.handle_transferred(now, &self.caps, at, bytes);
+        let cap = self.share.site_cap(&self.current_caps(), at);
+        // A migration pauses between its steps. At the rate that this suggests, its next call would time out.
+        for (id, usage) in self.direct.iter_mut().flatten() {
+            if let Some(cap) = cap.filter(|_| self.transfers.blocks_guest(*id)) {
+                usage.wanted = usage.wanted.max(Bitrate(cap.0 / 4));
+            }
+        }
         let wanted = [0, 1].map(|direction: usize| {
             let sessions = self.sessions.values().map(|it| it.rates[direction].wanted);
             let direct = self.direct[direction].values().map(|it| it.wanted);
             sessions.chain(direct).sum::<Bitrate>() + self.repositories[direction].wanted
         });
-        let cap = self.share.site_cap(&self.caps, at);
         if let Some(leader) = leader
             && let Some(demand) = self.share.poll_demand(now, cap, wanted)
         {
@@ -220,7 +233,7 @@ impl CappedLink {
 
     /// Divides this host's share and enforces the resulting limits.
     fn apply(&mut self, at: Timestamp, sessions: &[Session]) {
-        let cap = self.share.site_cap(&self.caps, at);
+        let cap = self.share.site_cap(&self.current_caps(), at);
         let shares = cap.map(|cap| self.share.rates(clock::since_boot(), cap));
         for (direction, repositories) in self.repositories.iter_mut().enumerate() {
             let rates = self.sessions.values_mut().map(|it| &mut it.rates[direction]);
@@ -255,6 +268,11 @@ impl CappedLink {
             tracing::error!(path = %self.path.display(), %error, "cannot save bandwidth usage file");
         }
     }
+}
+
+/// Whether the site's quotas are those of a metered uplink that the host does not use at present.
+fn is_on_flat_rate() -> bool {
+    Uplinks::get().is_some_and(Uplinks::avoids_metered)
 }
 
 /// Divides the host's `share` in one direction among its sessions' `rates` and its `repositories`.

@@ -20,6 +20,8 @@ use tokio::runtime::Handle;
 
 /// Time for one pack at about 20 kbit/s. A lost session ends a call much sooner.
 const TIMEOUT: Duration = Duration::from_secs(3600);
+/// At the lowest rate, a larger part would take so long that the member sees a stalled body.
+const PART_BYTES: usize = 16 << 10;
 
 /// Carries the blocking calls of backup and restore threads over the agent's sessions.
 #[derive(Debug)]
@@ -81,7 +83,8 @@ impl AsyncRead for PacedBody<'_> {
         _: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (part, rest) = self.rest.split_at(self.rest.len().min(buffer.remaining()));
+        let len = self.rest.len().min(buffer.remaining()).min(PART_BYTES);
+        let (part, rest) = self.rest.split_at(len);
         (self.pace)(part.len());
         buffer.put_slice(part);
         self.rest = rest;

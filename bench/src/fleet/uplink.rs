@@ -1,7 +1,9 @@
-//! `uplink`: measures the traffic of idle hosts, as the provider of their uplink counts it, and the
-//! deadlines that a busy uplink misses.
+//! `uplink`: measures the traffic of idle hosts, as the provider of their uplink counts it, the
+//! deadlines that a busy uplink misses, and on request two uplinks and a relay.
 
 mod deadlines;
+mod failover;
+mod relay;
 
 use std::path::PathBuf;
 use std::thread;
@@ -32,7 +34,7 @@ pub(crate) struct UplinkArguments {
     #[arg(long)]
     traces: Option<PathBuf>,
     /// Run only these cases
-    #[arg(long, value_delimiter = ',', value_parser = ["deadlines", "idle"], default_value = "deadlines,idle")]
+    #[arg(long, value_delimiter = ',', value_parser = ["deadlines", "failover", "idle", "relay"], default_value = "deadlines,idle")]
     only: Vec<String>,
 }
 
@@ -40,6 +42,12 @@ pub(crate) fn run(UplinkArguments { traces, only }: UplinkArguments) -> Result<(
     let mut report = Report::default();
     if only.iter().any(|it| it == "deadlines") {
         deadlines::run(&mut report, &traces.unwrap_or_else(|| workspace().join("bench/traces")))?;
+    }
+    if only.iter().any(|it| it == "failover") {
+        failover::run(&mut report)?;
+    }
+    if only.iter().any(|it| it == "relay") {
+        relay::run(&mut report)?;
     }
     if only.iter().any(|it| it == "idle") {
         measure_idle(&mut report)?;

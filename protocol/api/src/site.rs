@@ -28,4 +28,17 @@ pub struct SiteUplinkView {
     /// Bytes in both directions by class of transfer. `other` is telemetry, commands, consoles and the
     /// packet headers of transfers through the members.
     pub traffic: BTreeMap<String, ByteCount>,
+    /// The uplinks of the hosts that have several, as of their latest samples.
+    pub interfaces: Vec<UplinkInterface>,
+}
+
+/// One of a host's several uplinks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct UplinkInterface {
+    pub host: String,
+    pub interface: String,
+    /// Whether it carries the host's sessions.
+    pub is_active: bool,
+    /// Whether it is down or loses many packets.
+    pub is_failed: bool,
 }

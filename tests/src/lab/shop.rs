@@ -56,6 +56,36 @@ impl Shop {
         Ok(Self { router, hosts: hosts.to_vec() })
     }
 
+    /// Gives `host` the interface `wwan0`, with a second default route through a router of its own.
+    ///
+    /// # Errors
+    /// If an `ip` or `nft` command fails.
+    pub fn second_uplink(lab: &Lab, host: u8) -> Result<Self> {
+        let router = lab.network.attach_host(&lab.plan.name, ROUTER - 1)?;
+        let net = &lab.hosts[usize::from(host) - 1].space.net;
+        router.ip(&[
+            "link",
+            "add",
+            "lan",
+            "up",
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "wwan0",
+            "netns",
+            net.name(),
+        ])?;
+        router.ip(&["addr", "add", "192.168.8.1/24", "dev", "lan"])?;
+        masquerade(&router)?;
+        shell(
+            net,
+            "ip link set wwan0 up; ip addr add 192.168.8.2/24 dev wwan0
+             ip route add default via 192.168.8.1 metric 700",
+        )?;
+        Ok(Self { router, hosts: Vec::new() })
+    }
+
     /// Makes the router forward packets between the LAN and the members, or drop them silently.
     ///
     /// # Errors
@@ -82,8 +112,7 @@ impl Shop {
     /// # Errors
     /// If `nft` fails.
     pub fn meter_uplink(&self) -> Result<()> {
-        let chain =
-            "type filter hook forward priority 10; iifname lan oifname lan accept; counter;";
+        let chain = "type filter hook forward priority 10; iifname lan oifname lan accept; counter; iifname lan counter;";
         self.shell(&format!(
             "for timer in /proc/sys/net/netfilter/nf_conntrack_udp_timeout*; do echo 30 >$timer; done
              nft 'table ip usage {{ chain uplink {{ {chain} }}; }}'"
@@ -95,14 +124,22 @@ impl Shop {
     /// # Errors
     /// If `nft` fails.
     pub fn uplink_bytes(&self) -> Result<u64> {
+        self.counter(0)
+    }
+
+    /// Like [`Self::uplink_bytes`], but only those that the hosts have sent.
+    ///
+    /// # Errors
+    /// If `nft` fails.
+    pub fn upload_bytes(&self) -> Result<u64> {
+        self.counter(1)
+    }
+
+    fn counter(&self, nth: usize) -> Result<u64> {
         let list = ["netns", "exec", self.router.name(), "nft", "list", "table", "ip", "usage"];
         let rules = process::run("ip", &list)?;
-        Ok(rules
-            .split_whitespace()
-            .skip_while(|it| *it != "bytes")
-            .nth(1)
-            .context("no counter")?
-            .parse()?)
+        let bytes = rules.split(" bytes ").nth(nth + 1).and_then(|it| it.split_whitespace().next());
+        Ok(bytes.context("no counter")?.parse()?)
     }
 
     /// Lets the hosts reach each other, or only the router.

@@ -1,6 +1,7 @@
 //! Hosts behind NAT, proxies and metered links.
 
 mod diagnosis;
+mod failover;
 mod metered;
 mod overlay;
 mod proxy;

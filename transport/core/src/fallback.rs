@@ -211,6 +211,14 @@ impl Fallback {
         };
     }
 
+    /// Records that the session has moved to another uplink, to which no TCP connection can follow.
+    pub fn handle_new_uplink(&mut self) {
+        self.unacked_since = None;
+        if matches!(self.state, FallbackState::Tunnelled { .. } | FallbackState::Waiting { .. }) {
+            self.open();
+        }
+    }
+
     /// Processes expired timers.
     pub fn handle_timeout(&mut self, now: Duration) {
         match self.state {

@@ -34,6 +34,11 @@ impl KeepAlive {
         self.unanswered_since.get_or_insert(now);
     }
 
+    /// Returns the time since the last received packet, unless a sent one waits for its answer.
+    pub fn idle_for(&self, now: Duration) -> Option<Duration> {
+        self.unanswered_since.is_none().then(|| now.saturating_sub(self.received_at))
+    }
+
     /// Returns the action that is due at time `now`, if any.
     pub fn handle_timeout(&mut self, now: Duration) -> Option<KeepAliveAction> {
         self.poll_timeout().filter(|due| *due <= now)?;

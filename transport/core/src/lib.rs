@@ -30,6 +30,7 @@ pub mod keep_alive;
 pub mod link;
 pub mod outage;
 pub mod pba;
+pub mod uplink_health;
 
 /// Maps uniform `entropy` to a uniform duration in `0..=span`.
 fn jitter(span: std::time::Duration, entropy: u64) -> std::time::Duration {

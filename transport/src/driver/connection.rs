@@ -8,6 +8,7 @@ mod handle;
 mod stream;
 mod timestamp;
 mod transmit;
+mod uplink;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -40,7 +41,7 @@ use self::goodput::Goodput;
 use self::transmit::{TransmitOutcome, UnsentData, register_waker};
 use super::congestion::PathCongestion;
 use super::recv_buffers::{ReadOutcome, RecvBuffers};
-use super::router::PacketRouter;
+use super::router::{Egress, PacketRouter};
 use super::send_queues::{OfferOutcome, SendQueues};
 use super::tunnel::Tunnel;
 use super::tunnel_connector::TunnelConnector;
@@ -110,6 +111,8 @@ pub(super) struct ConnectionState {
     pub(super) fallback: Option<(Fallback, TunnelConnector)>,
     /// The TCP tunnel that this connection opened.
     pub(super) tunnel: Option<Arc<Tunnel>>,
+    /// Set if the host has several uplinks, and the peer is behind them.
+    pub(super) egress: Option<Arc<Egress>>,
     pub(super) silence: OutageProbe,
     keep_alive: KeepAlive,
     pub(super) delayed_ack: DelayedAck,
@@ -274,7 +277,9 @@ impl ConnectionShared {
         bursts_max: usize,
     ) {
         let now = Instant::now();
-        let progress = state.transmit(now, self.endpoint.router(), bursts_max);
+        let egress = state.egress.clone();
+        let progress =
+            state.transmit(now, &self.endpoint.router().via(egress.as_deref()), bursts_max);
         state.dispatch(now, &self.notifiers);
         if progress != TransmitOutcome::Idle || state.needs_turn() {
             unlock_and_wake(state);
@@ -302,14 +307,19 @@ impl ConnectionShared {
     /// Waits until the socket or tunnel is writable, the peer's address changes or a timeout is
     /// due.
     async fn wait_writable(&self, destination: SocketAddr) {
-        let side = self.lock().quic.side();
-        let writable = self.endpoint.router().writable(side, destination);
+        let (side, egress) = {
+            let state = self.lock();
+            (state.quic.side(), state.egress.clone())
+        };
+        let writable = self.endpoint.router().writable(side, destination, egress.as_deref());
         // Also stop waiting if the peer's address changes. The new address may use another socket
         // (UDP instead of TCP, or the reverse), which could be writable already.
         let moved = poll_fn(|context| {
             let mut state = self.lock();
             register_waker(&mut state.driver, context);
-            match state.quic.remote_address() == destination {
+            let is_same_socket =
+                state.egress.as_ref().map(Arc::as_ptr) == egress.as_ref().map(Arc::as_ptr);
+            match state.quic.remote_address() == destination && is_same_socket {
                 true => Poll::Pending,
                 false => Poll::Ready(()),
             }
@@ -333,7 +343,6 @@ impl ConnectionShared {
         context: &mut Context<'_>,
         mut timer: Pin<&mut Sleep>,
     ) -> Poll<TurnOutcome> {
-        let router = self.endpoint.router();
         loop {
             let mut state = self.lock();
             if state.is_abandoned {
@@ -360,6 +369,8 @@ impl ConnectionShared {
                 continue;
             }
             state.delayed_ack.handle_timeout(now);
+            let egress = state.egress.clone();
+            let router = &self.endpoint.router().via(egress.as_deref());
             // Transmit before handling timeouts, so that `CONNECTION_CLOSE` is sent before the
             // close timer expires.
             let mut progress = state.transmit(now, router, BURSTS_PER_TURN);
@@ -465,11 +476,13 @@ impl ConnectionState {
         quic: quinn_proto::Connection,
         connector: Option<TunnelConnector>,
     ) -> Self {
+        let mut fallback = connector.map(|connector| (connector.fallback(), connector));
         Self {
+            egress: fallback.as_mut().and_then(|(_, connector)| connector.egress.take()),
             keep_alive: KeepAlive::default(),
             path: PathCongestion::of(&quic),
             remote: quic.remote_address(),
-            fallback: connector.map(|connector| (connector.fallback(), connector)),
+            fallback,
             tunnel: None,
             silence: OutageProbe::default(),
             delayed_ack: DelayedAck::default(),

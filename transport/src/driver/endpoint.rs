@@ -1,6 +1,7 @@
 //! The QUIC endpoint: receives packets from the socket and routes them to connections.
 
 mod backlog;
+mod egress;
 mod tunnel_listener;
 
 use std::collections::{HashMap, VecDeque};
@@ -31,6 +32,7 @@ use super::socket::{OffloadSocket, RecvBatch};
 use super::tunnel::TunnelPipe;
 use super::tunnel_connector::{DialPurpose, IndirectRoute, TunnelConnector};
 use crate::notify::wait_for;
+use crate::uplinks::{ECHO_REPLY, ECHO_REQUEST, Uplinks};
 
 /// Handle to a bound socket and its connections. After the last clone is dropped, no new
 /// connections are accepted, and the socket closes once all existing connections have ended.
@@ -161,6 +163,13 @@ impl QuicEndpoint {
         purpose: DialPurpose,
     ) -> Result<Connecting, ConnectError> {
         let shared = &self.0.shared;
+        let next_hop = match &route {
+            Some(route) if route.is_relay() => None,
+            Some(route) => addr.or(route.next_hop()),
+            None => addr,
+        };
+        let lease = next_hop.and_then(|it| Uplinks::lease_for(it, purpose == DialPurpose::Bulk));
+        let egress = lease.and_then(|lease| shared.open_egress(lease).ok());
         let mut state = shared.lock();
         if state.closed.is_some() {
             return Err(ConnectError::EndpointStopping);
@@ -172,9 +181,14 @@ impl QuicEndpoint {
             _ => shared.router.synthetic_address(),
         };
         let (handle, quic) = state.quic.connect(Instant::now(), config, addr, name)?;
-        let connector = TunnelConnector::new(addr, tunnel, purpose, route);
+        let mut connector = TunnelConnector::new(addr, tunnel, purpose, route);
+        connector.egress.clone_from(&egress);
         let connecting = Connecting(shared.admit(&mut state, handle, quic, Some(connector)));
         drop(state);
+        if let Some(egress) = egress {
+            let connection = Arc::clone(connecting.0.shared());
+            tokio::spawn(Arc::clone(shared).follow_uplinks(connection, egress));
+        }
         Ok(connecting.with_low_priority(purpose == DialPurpose::LowPriority))
     }
 
@@ -339,8 +353,8 @@ impl EndpointShared {
     /// retransmits.
     fn respond(&self, transmit: &Transmit, bytes: &[u8]) {
         let sent = match may_tunnel(quinn_proto::Side::Server, transmit.destination) {
-            true => self.router.try_send(transmit, bytes),
-            false => self.router.try_send_direct(transmit, bytes),
+            true => self.router.via(None).try_send(transmit, bytes),
+            false => self.router.via(None).try_send_direct(transmit, bytes),
         };
         if let Err(error) = sent {
             tracing::debug!(to = %transmit.destination, "cannot send a stateless response: {error}");
@@ -351,13 +365,12 @@ impl EndpointShared {
     async fn receive(self: Arc<Self>) {
         tokio::select! {
             () = self.unused() => {}
-            never = self.receive_all() => match never {},
+            never = self.receive_all(&self.router.udp) => match never {},
             never = self.router.send_delayed() => match never {},
         }
     }
 
-    async fn receive_all(&self) -> Infallible {
-        let socket = &self.router.udp;
+    async fn receive_all(&self, socket: &OffloadSocket) -> Infallible {
         let mut received = RecvBatch::new();
         let mut events = Vec::new();
         'turns: loop {
@@ -416,6 +429,14 @@ impl EndpointShared {
         packet: BytesMut,
     ) -> Option<(ConnectionHandle, ConnectionEvent)> {
         if self.router.fault_drops(now, from.addr, &packet) {
+            return None;
+        }
+        if packet == ECHO_REQUEST {
+            let (destination, size, src_ip) = (from.addr, ECHO_REPLY.len(), from.to);
+            self.respond(
+                &Transmit { destination, size, ecn: None, segment_size: None, src_ip },
+                ECHO_REPLY,
+            );
             return None;
         }
         let mut response = Vec::new();

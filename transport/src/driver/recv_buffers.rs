@@ -74,6 +74,11 @@ impl RecvBuffers {
         Self { streams: HashMap::new(), bytes: 0, bytes_max }
     }
 
+    /// Whether a call or a channel is being read.
+    pub(super) fn has_bidirectional(&self) -> bool {
+        self.streams.keys().any(|id| id.dir() == quinn::Dir::Bi)
+    }
+
     pub(super) fn set_bytes_max(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
     }

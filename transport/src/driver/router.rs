@@ -19,6 +19,7 @@ use quinn_proto::{Side, Transmit};
 use super::fault::{FaultInjector, RemoteAddress};
 use super::socket::OffloadSocket;
 use super::tunnel::Tunnel;
+use crate::uplinks::UplinkLease;
 
 /// The destination of a connection's outgoing packets.
 pub(super) trait PacketSink {
@@ -47,21 +48,43 @@ pub(super) struct PacketRouter {
     accepted: AtomicUsize,
 }
 
-impl PacketSink for PacketRouter {
+/// The socket of a connection that uses a particular uplink.
+#[derive(Debug)]
+pub(super) struct Egress {
+    pub(super) udp: OffloadSocket,
+    pub(super) lease: UplinkLease,
+}
+
+/// A router, with the UDP socket for one connection's packets.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RoutedSink<'a> {
+    router: &'a PacketRouter,
+    udp: &'a OffloadSocket,
+}
+
+impl PacketSink for RoutedSink<'_> {
     fn segments_max(&self, mtu: u16) -> usize {
         self.udp.segments_max(mtu)
     }
 
     fn is_fast_path(&self, destination: SocketAddr) -> bool {
-        self.tunnel(destination).is_some_and(|tunnel| tunnel.is_fast_path())
+        self.router.is_fast_path(destination)
     }
 
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
-        if self.fault_takes(transmit, bytes) { Ok(()) } else { self.send_now(transmit, bytes) }
+        if self.router.fault_takes(transmit, bytes) {
+            Ok(())
+        } else {
+            self.router.send_now(self.udp, transmit, bytes)
+        }
     }
 
     fn try_send_direct(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
-        if self.fault_takes(transmit, bytes) { Ok(()) } else { self.udp.try_send(transmit, bytes) }
+        if self.router.fault_takes(transmit, bytes) {
+            Ok(())
+        } else {
+            self.udp.try_send(transmit, bytes)
+        }
     }
 }
 
@@ -76,7 +99,16 @@ impl PacketRouter {
         }
     }
 
-    fn send_now(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
+    /// Returns the sink for a connection, which uses the endpoint's socket unless it has an `egress`.
+    pub(super) fn via<'a>(&'a self, egress: Option<&'a Egress>) -> RoutedSink<'a> {
+        RoutedSink { router: self, udp: egress.map_or(&self.udp, |egress| &egress.udp) }
+    }
+
+    pub(super) fn is_fast_path(&self, destination: SocketAddr) -> bool {
+        self.tunnel(destination).is_some_and(|tunnel| tunnel.is_fast_path())
+    }
+
+    fn send_now(&self, udp: &OffloadSocket, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
         match self.tunnel(transmit.destination) {
             Some(tunnel) => {
                 let segment_bytes = transmit.segment_size.unwrap_or(transmit.size);
@@ -84,7 +116,7 @@ impl PacketRouter {
             }
             // The tunnel has closed, so drop the packet.
             None if is_synthetic(transmit.destination) => Ok(()),
-            None => self.udp.try_send(transmit, bytes),
+            None => udp.try_send(transmit, bytes),
         }
     }
 
@@ -113,17 +145,22 @@ impl PacketRouter {
         loop {
             let burst = self.faults.next_delayed().await;
             // A full socket counts as packet loss.
-            let _ = self.send_now(&burst.transmit, &burst.bytes);
+            let _ = self.send_now(&self.udp, &burst.transmit, &burst.bytes);
         }
     }
 
     /// Waits until more may be sent to `destination`.
-    pub(super) async fn writable(&self, side: Side, destination: SocketAddr) {
+    pub(super) async fn writable(
+        &self,
+        side: Side,
+        destination: SocketAddr,
+        egress: Option<&Egress>,
+    ) {
         match self.tunnel(destination).filter(|_| may_tunnel(side, destination)) {
             Some(tunnel) => tunnel.writable().await,
             // Ignore the error: waiting for the socket fails only when the tokio runtime is
             // shutting down.
-            None => drop(self.udp.writable().await),
+            None => drop(self.via(egress).udp.writable().await),
         }
     }
 

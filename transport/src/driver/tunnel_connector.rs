@@ -19,10 +19,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 
-use super::router::is_synthetic;
+use super::router::{Egress, is_synthetic};
 use super::tunnel::{
     ALPN_TUNNEL, FAST_PATH_PREAMBLE, Tunnel, TunnelMode, TunnelPipe, TunnelStream, configure_socket,
 };
+use crate::uplinks::Uplinks;
 
 /// TCP segment size of tunnels across the internet. It fits into IPv6's minimum MTU with room for a
 /// VPN's headers, so a tunnel does not depend on routers that report a smaller MTU.
@@ -52,6 +53,11 @@ impl IndirectRoute {
         Ok(Self { first, reopen: Box::new(reopen) })
     }
 
+    /// Whether the route runs inside a session with a member.
+    pub(super) fn is_relay(&self) -> bool {
+        self.first.lock().as_ref().is_some_and(|pipe| pipe.mode == TunnelMode::Relay)
+    }
+
     /// Returns the address of the proxy, web server or relay of the first pipe.
     pub(crate) fn next_hop(&self) -> Option<SocketAddr> {
         self.first.lock().as_ref().map(|pipe| pipe.next_hop)
@@ -62,6 +68,9 @@ impl IndirectRoute {
 pub(crate) async fn connect_tcp(addr: SocketAddr, segment_bytes: u32) -> io::Result<TcpStream> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket2::SockRef::from(&socket).set_tcp_mss(segment_bytes)?;
+    if let Some(lease) = Uplinks::lease_for(addr, false) {
+        socket.bind_device(Some(lease.interface().as_bytes()))?;
+    }
     socket.connect(addr).await
 }
 
@@ -84,6 +93,8 @@ pub(super) struct TunnelConnector {
     tls: Arc<rustls::ClientConfig>,
     purpose: DialPurpose,
     route: Option<Arc<IndirectRoute>>,
+    /// The uplink on which the connection starts, until the connection takes it.
+    pub(super) egress: Option<Arc<Egress>>,
 }
 
 impl TunnelConnector {
@@ -98,7 +109,7 @@ impl TunnelConnector {
         // authenticates this node, and the certificate in `tls` may have expired by the time a
         // tunnel is opened.
         tls.client_auth_cert_resolver = Arc::new(NoClientCert);
-        Self { addr, tls: Arc::new(tls), purpose, route: route.map(Arc::new) }
+        Self { addr, tls: Arc::new(tls), purpose, route: route.map(Arc::new), egress: None }
     }
 
     /// Creates the state machine that decides when the connection switches between UDP and a TCP
@@ -107,6 +118,8 @@ impl TunnelConnector {
         let fallback = match self.purpose {
             DialPurpose::General => Fallback::default(),
             DialPurpose::LowPriority => Fallback::for_low_priority(),
+            // The fast path is for a LAN.
+            DialPurpose::Bulk if self.egress.is_some() => Fallback::default(),
             DialPurpose::Bulk => Fallback::for_bulk(),
         };
         match self.route {

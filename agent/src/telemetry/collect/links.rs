@@ -6,6 +6,7 @@ use std::sync::Arc;
 use novacron_agent_core::telemetry::Readings;
 use novacron_protocol::{Bitrate, ByteCount};
 use novacron_transport::Links;
+use novacron_transport::uplinks::{UplinkHealth, Uplinks};
 
 use crate::transfers::Transfers;
 
@@ -56,6 +57,13 @@ impl LinkReader {
                     1,
                 );
             }
+            all.push(readings);
+        }
+        for uplink in Uplinks::get().map(Uplinks::reports).unwrap_or_default() {
+            let (mut readings, labels) = (Readings::default(), [uplink.config.interface.as_str()]);
+            let is_failed = uplink.health != UplinkHealth::Up;
+            readings.gauge("novacron_link_interface_failed", &labels, f64::from(is_failed));
+            readings.gauge("novacron_link_interface_active", &labels, f64::from(uplink.is_active));
             all.push(readings);
         }
         all.push(self.transfers.read_metrics(ByteCount(traffic)));

@@ -12,12 +12,20 @@ pub(super) fn show(invocation: &Invocation, site: &str) -> CliResult {
     let client = invocation.client()?;
     let site = resolve::find::<SiteView>(client, site)?.view;
     let response = client.get::<SiteUplinkView>(&format!("/sites/{}/uplink", site.meta.id))?;
-    let SiteUplinkView { queue, since, traffic } = &response.view;
+    let SiteUplinkView { queue, since, traffic, interfaces } = &response.view;
     let mut fields = Fields::default();
     fields
         .push("expected upload", Cell::or_dash(queue.upload))
         .push("expected download", Cell::or_dash(queue.download))
         .push("month began", Cell::new(since));
+    for it in interfaces {
+        let (state, tone) = match (it.is_failed, it.is_active) {
+            (true, _) => ("failed", Tone::Bad),
+            (false, true) => ("active", Tone::Good),
+            (false, false) => ("standby", Tone::Good),
+        };
+        fields.push("uplink", Cell::toned(format!("{} {}: {state}", it.host, it.interface), tone));
+    }
     let mut transfers = Table::new(&[
         "HOST",
         "CLASS",

@@ -1,6 +1,8 @@
 //! Handlers for `/sites`.
 
-use novacron_api::site::{SiteUplinkView, SiteView};
+use std::collections::BTreeMap;
+
+use novacron_api::site::{SiteUplinkView, SiteView, UplinkInterface};
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::site::Site;
@@ -12,7 +14,7 @@ use novacron_protocol::metrics::query::{
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
-use novacron_protocol::{ByteCount, ObjectId, UtcTime};
+use novacron_protocol::{ByteCount, Millis, ObjectId, Timestamp, UtcTime};
 use novacron_transport::pba::BandwidthCaps;
 use uuid::Uuid;
 
@@ -28,6 +30,8 @@ use crate::api::routes::{RouteGroup, routes};
 use crate::peers::PeerError;
 use crate::site_queues::caps_of;
 use crate::telemetry::query::QueryScope;
+
+const SAMPLE_AGE_MAX: Millis = Millis(300_000);
 
 pub(super) fn group() -> RouteGroup {
     crud::group::<SiteSpec>()
@@ -74,7 +78,7 @@ async fn uplink(mut ctx: RequestContext) -> ApiResult {
     }
     let since = UtcTime(caps_of(&site.spec, now).month_start(now));
     let query = SeriesQuery {
-        matchers: vec![LabelMatcher::is("site", name)],
+        matchers: vec![LabelMatcher::is("site", name.clone())],
         aggregate: Some(Aggregation::Sum),
         group_by: vec!["class".to_owned()],
         ..SeriesQuery::new("novacron_link_traffic_bytes", WindowFunction::Sum)
@@ -89,7 +93,41 @@ async fn uplink(mut ctx: RequestContext) -> ApiResult {
         Some((series.labels.remove("class")?, ByteCount(series.values.pop()?? as u64)))
     };
     let traffic = result.map_err(problem)?.series.into_iter().filter_map(total).collect();
-    Ok(ApiResponse::ok(&SiteUplinkView { queue, since, traffic }).read_from(&read))
+    let interfaces = interfaces(&ctx, &read.state, &name).await?;
+    Ok(ApiResponse::ok(&SiteUplinkView { queue, since, traffic, interfaces }).read_from(&read))
+}
+
+async fn interfaces(
+    ctx: &RequestContext,
+    state: &State,
+    site: &str,
+) -> Result<Vec<UplinkInterface>, ApiError> {
+    let now = ctx.api.telemetry.now();
+    let range = QueryRange {
+        start: UtcTime(Timestamp(now.0.saturating_sub(SAMPLE_AGE_MAX.0))),
+        end: UtcTime(now),
+        step_ms: None,
+    };
+    let mut flags = BTreeMap::<(String, String), [bool; 2]>::new();
+    for (at, flag) in ["active", "failed"].into_iter().enumerate() {
+        let query = SeriesQuery {
+            matchers: vec![LabelMatcher::is("site", site)],
+            ..SeriesQuery::new(&format!("novacron_link_interface_{flag}"), WindowFunction::Last)
+        };
+        let result =
+            ctx.api.queries.run_from(origin_of(ctx, state), &query, &range, &QueryScope::All);
+        for ResultSeries { mut labels, values, .. } in result.await.map_err(problem)?.series {
+            let key = ["host", "interface"].map(|it| labels.remove(it).unwrap_or_default());
+            flags.entry(key.into()).or_default()[at] = values.last().copied().flatten() > Some(0.5);
+        }
+    }
+    let view = |((host, interface), [is_active, is_failed]): (_, [bool; 2])| UplinkInterface {
+        host,
+        interface,
+        is_active,
+        is_failed,
+    };
+    Ok(flags.into_iter().map(view).collect())
 }
 
 impl ApiKind for SiteSpec {

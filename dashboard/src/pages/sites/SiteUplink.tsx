@@ -11,14 +11,37 @@ function TransferState({ is_late, is_held }: Transfer) {
   return is_held ? <Badge tone="warn">held</Badge> : <Badge>running</Badge>;
 }
 
+function InterfaceState({ is_failed, is_active }: Schema<"UplinkInterface">) {
+  if (is_failed) return <Badge tone="danger">failed</Badge>;
+  return is_active ? <Badge tone="ok">active</Badge> : <Badge>standby</Badge>;
+}
+
 const COLUMNS: Column<Transfer>[] = [
   { header: "Transfer", cell: (it) => `${sentenceCase(it.class)} ${it.direction}` },
   { header: "VM", cell: (it) => it.vm ?? MISSING },
   { header: "Host", secondary: true, cell: (it) => it.host },
-  { header: "Left", width: 100, align: "end", secondary: true, cell: (it) => formatBytes(it.remaining) },
-  { header: "Rate", width: 110, align: "end", secondary: true, cell: (it) => formatBitrate(it.rate) },
+  {
+    header: "Left",
+    width: 100,
+    align: "end",
+    secondary: true,
+    cell: (it) => formatBytes(it.remaining),
+  },
+  {
+    header: "Rate",
+    width: 110,
+    align: "end",
+    secondary: true,
+    cell: (it) => formatBitrate(it.rate),
+  },
   { header: "Ends in", width: 100, align: "end", cell: (it) => formatDuration(it.ends_in_ms) },
-  { header: "Due in", width: 100, align: "end", secondary: true, cell: (it) => formatDuration(it.due_in_ms) },
+  {
+    header: "Due in",
+    width: 100,
+    align: "end",
+    secondary: true,
+    cell: (it) => formatDuration(it.due_in_ms),
+  },
   { header: "State", width: 100, cell: (it) => <TransferState {...it} /> },
 ];
 
@@ -28,18 +51,37 @@ export function SiteUplink({ site }: { site: string }) {
   return (
     <Section title="Uplink">
       <Loaded query={query}>
-        {({ queue, traffic }) => (
+        {({ queue, traffic, interfaces }) => (
           <>
+            {interfaces.length > 0 && (
+              <Card title="Interfaces">
+                <Properties
+                  items={interfaces.map((it) => [
+                    `${it.host} ${it.interface}`,
+                    <InterfaceState key={it.interface} {...it} />,
+                  ])}
+                />
+              </Card>
+            )}
             <Table
               wrapOnPhone
               label="Transfers"
               rows={queue.transfers.map((it, position) => ({ ...it, position }))}
               rowKey={(it) => String(it.position)}
               columns={COLUMNS}
-              empty={<EmptyState title="No transfers">Backups, replicas, images and migrations appear here while they cross the uplink.</EmptyState>}
+              empty={
+                <EmptyState title="No transfers">
+                  Backups, replicas, images and migrations appear here while they cross the uplink.
+                </EmptyState>
+              }
             />
             <Card title="Traffic this month">
-              <Properties items={Object.entries({ other: 0, ...traffic }).map(([name, bytes]) => [sentenceCase(name), formatBytes(bytes)])} />
+              <Properties
+                items={Object.entries({ other: 0, ...traffic }).map(([name, bytes]) => [
+                  sentenceCase(name),
+                  formatBytes(bytes),
+                ])}
+              />
             </Card>
           </>
         )}

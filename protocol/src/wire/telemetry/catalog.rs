@@ -187,6 +187,18 @@ pub const ALL: &[CatalogEntry] = &[
         "Bytes on the uplink in both directions since the previous sample",
     ),
     entry(
+        "novacron_link_interface_failed",
+        &["interface"],
+        0,
+        "1 if one of several uplinks is down or loses many packets",
+    ),
+    entry(
+        "novacron_link_interface_active",
+        &["interface"],
+        0,
+        "1 if one of several uplinks carries the host's sessions",
+    ),
+    entry(
         "novacron_link_late_transfers",
         &[],
         0,

@@ -51,7 +51,8 @@ fn quiet_hosts_keep_one_session_take_commands_and_fail_over() -> Result<()> {
         // Cut off from the other members, the leader steps down but keeps the hosts' sessions.
         let (own, all) = (format!("10.77.0.1{}", &leader[1..]), "10.77.0.11-10.77.0.13");
         let chain = format!(
-            "type filter hook input priority 0; ip saddr {own} ip daddr {own} accept;
+            "type filter hook input priority 0; tcp dport 7411 accept; tcp sport 7411 accept;
+             ip saddr {own} ip daddr {own} accept;
              ip saddr {all} ip daddr {own} drop; ip saddr {own} ip daddr {all} drop;"
         );
         shell(&lab.network.net, &format!("nft 'table ip cut {{ chain members {{ {chain} }}; }}'"))?;

@@ -56,10 +56,9 @@ fn backup_replica_and_migration_stay_within_the_cap_and_are_listed() -> Result<(
             show("office")?.queue.transfers.iter().any(|it| it.class == TransferClass::Migration)
         );
 
-        // The counter also has the ACKs, which use the cap of the other direction.
-        let (before, began) = (shop.uplink_bytes()?, Instant::now());
+        let (before, began) = (shop.upload_bytes()?, Instant::now());
         thread::sleep(Duration::from_secs(15));
-        let rate = (shop.uplink_bytes()? - before) as f64 / began.elapsed().as_secs_f64();
+        let rate = (shop.upload_bytes()? - before) as f64 / began.elapsed().as_secs_f64();
         ensure!(rate < CAP_BYTES_PER_S * 1.05, "{rate} bytes per second");
         println!("the site used {:.3} of its cap", rate / CAP_BYTES_PER_S);
 

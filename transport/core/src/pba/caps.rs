@@ -53,6 +53,12 @@ pub(super) struct MonthlyVolume {
 const DAY_NAMES: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
 impl BandwidthCaps {
+    /// Returns the rate caps alone.
+    #[must_use]
+    pub fn without_quotas(self) -> Self {
+        Self { per_day: None, per_month: None, ..self }
+    }
+
     /// Returns these caps for a site whose time is `offset_s` ahead of UTC, unless they name an offset.
     #[must_use]
     pub fn in_zone(self, offset_s: i32) -> Self {

@@ -153,7 +153,7 @@ impl ConnectionState {
 
     /// Resets the path state after a switch between UDP and TCP. The old transport's MTU and
     /// retransmission backoff do not apply to the new transport.
-    fn reset_path(&mut self, now: Instant) {
+    pub(super) fn reset_path(&mut self, now: Instant) {
         self.quic.path_changed(now);
         self.handle_new_path(now);
         // Queue a ping, so that a packet is sent over the new transport immediately.

@@ -189,6 +189,7 @@ impl ConnectionState {
             self.path.open();
             self.poll_packets(now, 1)
         } else if self.silence.handle_timeout(self.since(now)) {
+            self.egress.iter().for_each(|egress| egress.lease.suspect());
             // Ping the unresponsive peer regardless of the congestion window, which may be full of
             // lost packets.
             self.path.open();

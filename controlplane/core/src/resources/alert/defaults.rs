@@ -85,6 +85,7 @@ fn cluster_rules() -> Vec<Row> {
     let rtt = above(worst_link("link_rtt_seconds"), None, 1.0);
     let quota = above(worst_link("link_quota_used_ratio"), None, 0.8);
     let late = above(worst_link("link_late_transfers"), None, 0.5);
+    let failed = above(worst_link("link_interface_failed"), None, 0.5);
     let changes = over(query("member_leader_changes_total", Rate), 15);
     let changes = SeriesQuery { aggregate: Some(Aggregation::Max), ..changes };
     let changes = above(changes, None, 3.5 / 900.0);
@@ -110,6 +111,7 @@ fn cluster_rules() -> Vec<Row> {
             "The uplink is too slow for a replica, backup or upgrade",
             late,
         ),
+        ("link-failed", Warning, 2, "One of the host's uplinks has failed", failed),
         ("leader-changes", Warning, 10, "The Raft leader changes often", changes),
         ("api-errors", Critical, 2, "The API is using up its error budget", burn),
         ("telemetry-errors", Warning, 5, "The member is discarding samples", lost),

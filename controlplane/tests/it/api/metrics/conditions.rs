@@ -89,6 +89,7 @@ impl RuleLab {
                 ("link_loss_ratio", &[("member", "1")], pick(0.04, 0.06)),
                 ("link_rtt_seconds", &[("member", "1")], pick(0.9, 1.1)),
                 ("link_quota_used_ratio", &[], pick(0.79, 0.81)),
+                ("link_interface_failed", &[("interface", "eth0")], pick(0.0, 1.0)),
                 ("link_late_transfers", &[], pick(0.0, 1.0)),
                 ("vm_cpus", &[], 2.0),
                 ("vm_cpu_steal_seconds_total", &[], n * pick(11.0, 13.0)),
