@@ -58,7 +58,11 @@ impl Transaction<'_> {
         let ids = users.iter().copied().chain(hubs.iter().map(|host| host.meta.id));
         let mut hosts =
             Vec::from_iter(BTreeSet::from_iter(ids).iter().filter_map(|it| self.host(*it)));
-        let key = |host: &Host| host.network_report()?.wireguard_key;
+        // While a host's network service restarts, it reports no key, but its tunnels keep working.
+        let key = |host: &Host| {
+            let reported = host.network_report().and_then(|report| report.wireguard_key);
+            reported.or_else(|| Some(old.node(host.meta.id)?.key))
+        };
         // Public keys are no secret. A host that reports another's must not displace it.
         hosts.sort_by_key(|host| old.node(host.meta.id).map(|node| node.key) != key(host));
         let taken = BTreeSet::from_iter(old.nodes.iter().map(|node| node.slot));

@@ -403,6 +403,11 @@ fn encrypted_overlay_follows_keys_hubs_and_revocation() {
     assert_eq!(resent(&mut lab, |lab| report_key(lab, 1, 1)), [1, 2]);
     assert_eq!((tunnel_peers(&lab, 1), desired(&lab, 1).peers.len()), (vec![(2, 1)], 1));
 
+    let mut inventory = lab.state.host(host(2)).unwrap().status.inventory.clone().unwrap();
+    inventory.managed_networks = None;
+    lab.apply(HostCommand::SetInventory { host: host(2), inventory }).unwrap();
+    assert_eq!(tunnel_peers(&lab, 1), [(2, 1)], "a stopped network service keeps its tunnels");
+
     let hubs = [3, 4].map(|n| lab.state.host(host(n)).unwrap().meta.name.to_string());
     let spec = encrypted("10.1.0.0/24", &[&hubs[0], &hubs[1]]);
     lab.apply(Command::update(manifest(1, spec), None)).unwrap();
