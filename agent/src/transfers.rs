@@ -164,6 +164,13 @@ impl Transfers {
         self.0.lock().is_quota_spent
     }
 
+    /// Waits while the quota is spent, or only an uplink that is not for large transfers works.
+    pub(crate) async fn wait_for_uplink(&self) {
+        while self.is_quota_spent() || Uplinks::get().is_some_and(Uplinks::defers_bulk) {
+            tokio::time::sleep(QUOTA_POLL).await;
+        }
+    }
+
     /// While the quota is spent, ends the transfers between hosts. At the minimal rate they would still
     /// cost gigabytes a month, and a migrating guest's writes would wait for them.
     pub(crate) fn set_quota_spent(&self, is_spent: bool) {
@@ -335,11 +342,9 @@ impl Transfer {
         self.with(|it| it.limiter.reserve(clock::since_boot(), bytes))
     }
 
-    /// Counts `bytes`, and waits as long as they take at the transfer's limit, or the quota is spent.
+    /// Counts `bytes`, and waits as long as they take at the transfer's limit, or the uplink is not to be used.
     pub(crate) async fn pace(&self, mut bytes: ByteCount) {
-        while self.all.is_quota_spent() {
-            tokio::time::sleep(QUOTA_POLL).await;
-        }
+        self.all.wait_for_uplink().await;
         while bytes > ByteCount::ZERO {
             let wait = self.reserve(&mut bytes);
             if !wait.is_zero() {

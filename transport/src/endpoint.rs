@@ -225,7 +225,7 @@ impl Endpoint {
         let core = &self.shared.core;
         let expected = core.expect(expected);
         let timers = SessionTimers::fixed(core.options.idle_timeout);
-        dial::session(core, DialTarget::direct(addr), expected, DialPurpose::General, timers).await
+        dial::session(core, DialTarget::direct(addr), expected, DialPurpose::Site, timers).await
     }
 
     /// Opens a session with `member`, trying each IP address of `address` in turn.
@@ -255,7 +255,9 @@ impl Endpoint {
         let (core, expected) = (&self.shared.core, Some(Peer::Member(member)));
         let timeout = match purpose {
             DialPurpose::LowPriority => LOW_PRIORITY_RESPONSE_TIMEOUT,
-            DialPurpose::General | DialPurpose::Bulk => core.options.idle_timeout,
+            DialPurpose::General | DialPurpose::Site | DialPurpose::Bulk => {
+                core.options.idle_timeout
+            }
         };
         let is_host = self.is_host();
         let timers =

@@ -7,7 +7,7 @@ mod probe;
 mod routes;
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -131,6 +131,13 @@ impl Uplinks {
     pub fn avoids_metered(&'static self) -> bool {
         let metered = Vec::from_iter(self.reports().into_iter().filter(|it| it.config.metered));
         !metered.is_empty() && metered.iter().all(|it| !it.is_active)
+    }
+
+    /// Returns the host's address on the first uplink, whichever is in use. Its site knows it by that.
+    pub fn own_address(&self, member: SocketAddr) -> Option<IpAddr> {
+        let interface = self.uplinks.first()?.config.interface.as_str();
+        let socket = routes::bound_socket(Some(interface), routes::canonical(member)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
     }
 
     /// Assigns the least used of the active uplinks to a connection with `peer`. Returns `None` if the

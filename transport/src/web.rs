@@ -31,7 +31,9 @@ use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::tungstenite::{self, Message};
 
 use crate::dns;
-use crate::driver::{SEGMENT_BYTES, TunnelMode, TunnelPipe, configure_socket, connect_tcp};
+use crate::driver::{
+    DialPurpose, SEGMENT_BYTES, TunnelMode, TunnelPipe, configure_socket, connect_tcp,
+};
 
 /// The TCP port at which hosts look for the tunnel, on the host name or address of each member.
 pub const PORT: u16 = 443;
@@ -138,9 +140,13 @@ async fn connect(
                 Some(addr) => addr,
                 None => dns::resolve(address).await.map_err(absent)?[0],
             };
-            connect_tcp((addr.ip().to_canonical(), PORT).into(), SEGMENT_BYTES)
-                .await
-                .map_err(absent)
+            connect_tcp(
+                (addr.ip().to_canonical(), PORT).into(),
+                SEGMENT_BYTES,
+                DialPurpose::General,
+            )
+            .await
+            .map_err(absent)
         };
         timeout(CONNECT_TIMEOUT, connect).await.map_err(absent)??
     };

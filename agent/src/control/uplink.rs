@@ -27,6 +27,7 @@ use novacron_protocol::{
 };
 use novacron_transport::dns::wildcard_for;
 use novacron_transport::renew::{self, RenewError};
+use novacron_transport::uplinks::Uplinks;
 use novacron_transport::{
     Body, CloseReason, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, LinkEvent, Links,
     Session, SessionError, TcpListen,
@@ -115,7 +116,11 @@ impl Uplink {
     pub fn own_address(&self) -> Option<SocketAddr> {
         let (members, sessions) = (self.links.addresses(), self.sessions());
         let literals = members.iter().filter_map(DialAddress::literal);
-        let ip = own_address(literals.chain(sessions.iter().map(Session::remote_addr)))?;
+        let mut members = literals.chain(sessions.iter().map(Session::remote_addr));
+        let ip = match Uplinks::get() {
+            Some(uplinks) => members.find_map(|member| uplinks.own_address(member)),
+            None => own_address(members),
+        }?;
         Some((ip, self.endpoint.local_addr().port()).into())
     }
 
@@ -314,6 +319,8 @@ impl BlobSource for MemberBlobs {
     }
 
     async fn fetch_delta(&self, chunk: ImageChunk, base: Bytes) -> StorageResult<FetchedChunk> {
+        // The size of a delta is not reported, so it cannot be slowed down like a whole chunk.
+        self.transfers.wait_for_uplink().await;
         self.try_members(|session| fetch_delta(session, chunk, base.clone())).await
     }
 

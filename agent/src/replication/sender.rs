@@ -263,9 +263,6 @@ impl Replicator {
         job: &ReplicationJob,
         cancellation: &CancellationToken,
     ) -> Result<Duration, ReplicationError> {
-        if self.is_remote && self.transfers.is_quota_spent() {
-            return Err(failed("the quota of the site's uplink is spent"));
-        }
         let (began, session) = (clock::since_boot(), self.connect(job).await?);
         let vm = job.vm.id;
         if job.cluster.is_none() {
@@ -277,6 +274,10 @@ impl Replicator {
                 });
                 return Err(ReplicationError::Preempted);
             }
+        }
+        // Not earlier, because a host of this site counts as remote after one relayed session.
+        if self.is_remote && self.transfers.is_quota_spent() {
+            return Err(failed("the quota of the site's uplink is spent"));
         }
         let is_requested = job.request != 0
             && self.statuses.borrow().get(&vm) != Some(&ReplicaStatus::Synced(job.request));

@@ -32,7 +32,7 @@ use super::socket::{OffloadSocket, RecvBatch};
 use super::tunnel::TunnelPipe;
 use super::tunnel_connector::{DialPurpose, IndirectRoute, TunnelConnector};
 use crate::notify::wait_for;
-use crate::uplinks::{ECHO_REPLY, ECHO_REQUEST, Uplinks};
+use crate::uplinks::{ECHO_REPLY, ECHO_REQUEST};
 
 /// Handle to a bound socket and its connections. After the last clone is dropped, no new
 /// connections are accepted, and the socket closes once all existing connections have ended.
@@ -168,7 +168,7 @@ impl QuicEndpoint {
             Some(route) => addr.or(route.next_hop()),
             None => addr,
         };
-        let lease = next_hop.and_then(|it| Uplinks::lease_for(it, purpose == DialPurpose::Bulk));
+        let lease = next_hop.and_then(|it| purpose.lease_uplink(it));
         let egress = lease.and_then(|lease| shared.open_egress(lease).ok());
         let mut state = shared.lock();
         if state.closed.is_some() {

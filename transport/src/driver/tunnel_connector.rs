@@ -23,7 +23,7 @@ use super::router::{Egress, is_synthetic};
 use super::tunnel::{
     ALPN_TUNNEL, FAST_PATH_PREAMBLE, Tunnel, TunnelMode, TunnelPipe, TunnelStream, configure_socket,
 };
-use crate::uplinks::Uplinks;
+use crate::uplinks::{UplinkLease, Uplinks};
 
 /// TCP segment size of tunnels across the internet. It fits into IPv6's minimum MTU with room for a
 /// VPN's headers, so a tunnel does not depend on routers that report a smaller MTU.
@@ -65,10 +65,14 @@ impl IndirectRoute {
 }
 
 /// Opens a TCP connection whose segments have at most `segment_bytes`, in both directions.
-pub(crate) async fn connect_tcp(addr: SocketAddr, segment_bytes: u32) -> io::Result<TcpStream> {
+pub(crate) async fn connect_tcp(
+    addr: SocketAddr,
+    segment_bytes: u32,
+    purpose: DialPurpose,
+) -> io::Result<TcpStream> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket2::SockRef::from(&socket).set_tcp_mss(segment_bytes)?;
-    if let Some(lease) = Uplinks::lease_for(addr, false) {
+    if let Some(lease) = purpose.lease_uplink(addr) {
         socket.bind_device(Some(lease.interface().as_bytes()))?;
     }
     socket.connect(addr).await
@@ -82,8 +86,17 @@ pub(crate) enum DialPurpose {
     /// An ordinary session of a host without a lease in a large fleet. It waits longer for answers,
     /// and a busy peer refuses it before spending CPU time on TLS.
     LowPriority,
+    /// An ordinary session with another host of the site, which must not depend on an uplink.
+    Site,
     /// Large transfers such as a migration, which may use the TCP fast path.
     Bulk,
+}
+
+impl DialPurpose {
+    /// Chooses the uplink for a connection to `peer`, if the host has several.
+    pub(super) fn lease_uplink(self, peer: SocketAddr) -> Option<UplinkLease> {
+        (self != Self::Site).then(|| Uplinks::lease_for(peer, self == Self::Bulk))?
+    }
 }
 
 /// Opens TCP tunnels to the peer of one connection.
@@ -116,7 +129,7 @@ impl TunnelConnector {
     /// tunnel.
     pub(super) fn fallback(&self) -> Fallback {
         let fallback = match self.purpose {
-            DialPurpose::General => Fallback::default(),
+            DialPurpose::General | DialPurpose::Site => Fallback::default(),
             DialPurpose::LowPriority => Fallback::for_low_priority(),
             // The fast path is for a LAN.
             DialPurpose::Bulk if self.egress.is_some() => Fallback::default(),
@@ -144,7 +157,7 @@ impl TunnelConnector {
             stream.write_all(FAST_PATH_PREAMBLE).await?;
             return Ok((TunnelStream::Plain(stream), Tunnel::new(self.addr, mode)));
         }
-        let stream = connect_tcp(self.addr, SEGMENT_BYTES).await?;
+        let stream = connect_tcp(self.addr, SEGMENT_BYTES, self.purpose).await?;
         configure_socket(&stream, mode)?;
         let name = ServerName::IpAddress(self.addr.ip().into());
         let stream = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream).await?;
