@@ -62,7 +62,8 @@ fn has_route(table: &str, ip: IpAddr) -> bool {
     })
 }
 
-#[cfg(all(test, target_endian = "little"))]
+#[cfg(target_endian = "little")]
+#[cfg(test)]
 mod tests {
     use super::*;
 
