@@ -236,6 +236,7 @@ impl Acp {
             {
                 self.enter_steady(now);
             }
+            AcpPhase::Variable { variable } => variable.handle_rtt(now, rtt, base, &self.meter),
             AcpPhase::Competing { compete } => compete.handle_acked(now, rtt, batch.bytes),
             _ => {}
         }
@@ -395,7 +396,7 @@ impl Acp {
             AcpPhase::Variable { variable } => {
                 let target = variable.target(self.rate, self.base());
                 let ack_burst = if target.is_zero() { 0.0 } else { self.ack_burst_bytes };
-                self.rate * (base + target.as_secs_f64()) + ack_burst
+                variable.limit(self.rate) * (base + target.as_secs_f64()) + ack_burst
             }
             AcpPhase::Holding { hold } => hold.window_bytes(),
             AcpPhase::Steady | AcpPhase::ProbingRtt { .. } => {

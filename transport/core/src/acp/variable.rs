@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::epoch::EpochSample;
 use super::loss::SHARE_RANDOM_MAX;
+use super::meter::DeliveryMeter;
 use super::steady::queue_target;
 use super::{Acp, AcpPhase};
 
@@ -24,9 +25,28 @@ pub(super) struct VariableState {
     /// Epochs left in which the first reserve is added. If the flow is alone, that does not change
     /// its delivery rate.
     trial_epochs: u32,
+    /// The latest delivery rate in bytes per second, while the queue is well above the reserve.
+    faded_rate: Option<f64>,
 }
 
 impl VariableState {
+    /// Follows a fade at once. An epoch lasts as long as the inflated RTT, and its window would keep the
+    /// queue full meanwhile. The limit ends with the next timely ACK, so a host's stall costs little.
+    pub(super) fn handle_rtt(
+        &mut self,
+        now: Duration,
+        rtt: Duration,
+        base: Duration,
+        meter: &DeliveryMeter,
+    ) {
+        self.faded_rate = (rtt > base.mul_f64(FADE_RTT_MIN)).then(|| meter.rate(now, base / 4));
+    }
+
+    /// Returns `rate`, or the delivery rate during a fade.
+    pub(super) fn limit(&self, rate: f64) -> f64 {
+        self.faded_rate.map_or(rate, |faded| faded.min(rate))
+    }
+
     /// Returns by how much ACKs may raise the rate. A buffer that is too small for the reserve
     /// cannot absorb bursts either.
     pub(super) fn pacing_gain(&self, base: Duration) -> f64 {
@@ -54,6 +74,7 @@ impl Acp {
             drain_at: now + DRAIN_INTERVAL / 2,
             drain_epochs: None,
             trial_epochs: TRIAL_EPOCHS,
+            faded_rate: None,
         };
         self.phase = AcpPhase::Variable { variable };
     }
@@ -101,7 +122,7 @@ impl Acp {
             delivered
         } else if is_short && !overflowed && delivered > self.rate * 1.05 {
             // The link took the whole reserve, so it may be faster still.
-            delivered * 2.0
+            delivered * 1.5
         } else {
             delivered.max(self.rate.midpoint(delivered))
         };
@@ -129,6 +150,8 @@ const TRIAL_EPOCHS: u32 = 4;
 const DRAIN_EPOCHS: u32 = 3;
 /// The full reserve, as a fraction of the base RTT.
 const RESERVE_SHARE: f64 = 0.5;
+/// An RTT above this multiple of the base RTT indicates a fade.
+const FADE_RTT_MIN: f64 = 1.8;
 /// A flow that is alone sees at least this fraction of its reserve as delay.
 const TRIAL_QUEUE_MIN: f64 = 0.85;
 /// Other flows are present if adding the reserve raises the rate by more than this factor.

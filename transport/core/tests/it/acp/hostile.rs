@@ -90,6 +90,21 @@ fn the_queue_is_long_only_while_the_capacity_keeps_changing() {
 }
 
 #[test]
+fn queue_of_a_fade_drains_without_waiting_for_the_epoch() {
+    let rate = Rate::Trace { mbps: vec![80.0, 20.0], step: S(1) };
+    let mut network = Network::new(LinkConfig::path(rate, MS(50), Loss::None, 4.0), 1);
+    network.join_acp(S(0), HostModel::QUIET);
+    let mut long = Duration::ZERO;
+    for ms in (11_000..21_000).step_by(10).filter(|ms| ms / 1_000 % 2 == 1) {
+        network.run_until(MS(ms));
+        if network.queue_delay(20.0) > MS(100) {
+            long += MS(10);
+        }
+    }
+    assert!(long < 5 * MS(280), "the queue was long for {long:?} in five fades");
+}
+
+#[test]
 fn a_longer_route_is_not_taken_for_cross_traffic_for_long() {
     for loss in [Loss::None, Loss::percent(1.0)] {
         let mut network = Network::new(LinkConfig { loss, ..path(20.0, 50) }, 1);
