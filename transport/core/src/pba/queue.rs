@@ -2,8 +2,8 @@
 //!
 //! Transfers share the link equally, through congestion control, for as long as the forecast says that
 //! they will all be in time. Otherwise the most urgent one gets the link, and the others a trickle.
-//! A transfer that cannot be in time anyway gives way to those that can, by the algorithm of Moore and
-//! Hodgson (Moore, Management Science 15, 1968).
+//! A transfer that cannot be in time anyway gives way to those that it would make late, by the algorithm
+//! of Moore and Hodgson (Moore, Management Science 15, 1968).
 
 use std::time::Duration;
 
@@ -13,7 +13,9 @@ use super::{LimitedBy, Pba};
 
 /// Sharing is safe if it would meet a deadline with this part of the forecast, because the link can
 /// fade and new transfers arrive.
-const CAUTION: f64 = 0.5;
+const CAUTION: f64 = 0.25;
+/// A late transfer may use this part of the spare time of a transfer that is in time.
+const SLACK_SHARE: f64 = 0.5;
 /// The part of the link that held transfers keep together, so that none times out.
 const TRICKLE_PART: u64 = 16;
 /// The short-term forecast covers this long. The link's mean applies afterwards.
@@ -141,7 +143,7 @@ impl<K: Copy + PartialEq> TransferQueue<K> {
         };
 
         let mut rest = Vec::from_iter(0..transfers.len());
-        let mut urgent = in_time(transfers, &budgets);
+        let mut urgent = by_urgency(transfers, &budgets);
         let is_at_risk =
             |at: &usize| budgets[*at].is_some_and(|budget| shared(*at, &rest) > budget * CAUTION);
         urgent.truncate(urgent.iter().rposition(is_at_risk).map_or(0, |last| last + 1));
@@ -241,26 +243,38 @@ impl<K: Copy + PartialEq> TransferQueue<K> {
     }
 }
 
-/// Returns the most transfers that can all be in time, by deadline. `budgets` holds the bytes that the
-/// link can carry until each deadline.
-fn in_time<K>(transfers: &[PendingTransfer<K>], budgets: &[Option<f64>]) -> Vec<usize> {
+/// Orders the transfers with a size and a deadline so that as many as possible are in time. `budgets` holds
+/// the bytes that the link can carry until each deadline.
+fn by_urgency<K>(transfers: &[PendingTransfer<K>], budgets: &[Option<f64>]) -> Vec<usize> {
     let known = |at: usize| {
         Some((transfers[at].due_in?, at, transfers[at].remaining?.0 as f64, budgets[at]?))
     };
     let mut by_deadline = Vec::from_iter((0..transfers.len()).filter_map(known));
     by_deadline.sort_by_key(|it| (it.0, it.1));
-    let (mut chosen, mut total) = (Vec::<(usize, f64)>::new(), 0.0);
+    let (mut order, mut late, mut total) = (Vec::<(usize, f64, f64)>::new(), Vec::new(), 0.0);
     for (_, at, size, budget) in by_deadline {
-        chosen.push((at, size));
+        order.push((at, size, budget));
         total += size;
         if total > budget
             && let Some(largest) =
-                (0..chosen.len()).max_by(|a, b| chosen[*a].1.total_cmp(&chosen[*b].1))
+                (0..order.len()).max_by(|a, b| order[*a].1.total_cmp(&order[*b].1))
         {
-            total -= chosen.remove(largest).1;
+            total -= order[largest].1;
+            late.push(order.remove(largest));
         }
     }
-    chosen.into_iter().map(|it| it.0).collect()
+    // Behind all others, a late replica would wait for hours of backups, and grow meanwhile.
+    for transfer in late {
+        let (mut total, mut place) = (0.0, 0);
+        for (position, (_, size, budget)) in order.iter().enumerate() {
+            total += size;
+            if transfer.1 > (budget - total) * SLACK_SHARE {
+                place = position + 1;
+            }
+        }
+        order.insert(place, transfer);
+    }
+    order.into_iter().map(|it| it.0).collect()
 }
 
 #[cfg(test)]
@@ -292,7 +306,7 @@ mod tests {
 
     #[test]
     fn transfers_share_the_link_until_a_deadline_is_at_risk() {
-        assert_eq!(plan(&[(10, Some(60)), (900, None)]), [(false, 20, false), (false, 910, false)]);
+        assert_eq!(plan(&[(10, Some(90)), (900, None)]), [(false, 20, false), (false, 910, false)]);
         assert_eq!(plan(&[(40, Some(60)), (900, None)]), [(false, 40, false), (true, 940, false)]);
     }
 
@@ -300,6 +314,12 @@ mod tests {
     fn hopeless_transfer_gives_way_and_is_reported() {
         let plans = plan(&[(50, Some(55)), (30, Some(60)), (25, Some(70))]);
         assert_eq!(plans, [(true, 105, true), (false, 30, false), (true, 55, false)]);
+    }
+
+    #[test]
+    fn late_transfer_does_not_wait_for_one_with_time_to_spare() {
+        let plans = plan(&[(70, Some(60)), (5_000, Some(8_000))]);
+        assert_eq!(plans, [(false, 70, true), (true, 5_070, false)]);
     }
 
     #[test]
