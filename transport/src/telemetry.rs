@@ -83,6 +83,17 @@ impl PushChannel {
         self.writer.write(frame.freeze()).await
     }
 
+    /// Like [`Self::send`], but the message waits for the session's next packet, such as a heartbeat.
+    ///
+    /// # Errors
+    /// As for [`Self::send`].
+    pub async fn send_deferred(&mut self, message: &[u8]) -> Result<(), SessionError> {
+        self.writer.set_deferred(true);
+        let sent = self.send(message).await;
+        self.writer.set_deferred(false);
+        sent
+    }
+
     /// Waits until the send queue is empty.
     ///
     /// # Errors

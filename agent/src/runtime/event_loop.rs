@@ -149,7 +149,6 @@ impl Agent {
         let period = pacing.intervals_per_heartbeat(interval);
         self.core.set_heartbeat_period(interval * period);
         if self.heartbeat_timer.handle_tick(period, self.core.generation()) {
-            self.samples.flush();
             self.reporter.send_heartbeat(uplink, self.heartbeat());
         }
         // A deposed leader keeps its session, and only the other members know its successor.

@@ -2,7 +2,7 @@
 //!
 //! The live channel carries only the newest row. Whenever it may have skipped a row, a second
 //! channel in the bulk traffic class sends the spooled rows that the member lacks. On a metered
-//! uplink, rows wait for the next heartbeat, so that they cause fewer packets.
+//! uplink, rows travel in the packet of the next heartbeat.
 
 use std::io::{self, ErrorKind};
 use std::num::NonZeroU16;
@@ -65,7 +65,6 @@ struct SenderShared {
     status: Mutex<SenderStatus>,
     newest: watch::Sender<Option<Batch>>,
     backfill_due: Notify,
-    flush_due: Notify,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -115,7 +114,6 @@ impl SampleSender {
             status: Mutex::default(),
             newest: watch::Sender::default(),
             backfill_due: Notify::new(),
-            flush_due: Notify::new(),
         });
         let (rows_tx, rows_rx) = mpsc::channel(QUEUED_ROWS_MAX);
         tokio::spawn(Arc::clone(&shared).run(rows_rx));
@@ -145,11 +143,6 @@ impl SampleSender {
             Ok(()) => status.clock.handle_row(at),
             Err(_) => status.overflowed += samples,
         }
-    }
-
-    /// Sends the rows that wait for a heartbeat.
-    pub(crate) fn flush(&self) {
-        self.shared.flush_due.notify_one();
     }
 
     /// Sets the used part of the site's monthly quota, for the next rows.
@@ -298,30 +291,28 @@ impl SenderShared {
         let (member, mut channel, have) = self.open(TrafficClass::Telemetry).await;
         let (opened, mut newest) = (Instant::now(), self.newest.subscribe());
         let (mut encoder, mut sent_through) = (BatchEncoder::default(), None);
-        let (mut waiting, mut is_new) = (Vec::<Vec<u8>>::new(), true);
         let may_improve = || !self.links.is_metered() && self.owners().first() != Some(&member);
         while opened.elapsed() < RECHECK_INTERVAL || !may_improve() {
-            let batch = is_new.then(|| newest.borrow_and_update().clone()).flatten();
-            let mut has_gap = false;
+            let batch = newest.borrow_and_update().clone();
             if let Some(batch) = batch.filter(|batch| self.is_wanted(batch, &have)) {
-                waiting.push(encoder.encode(&batch)?);
-                has_gap = sent_through.replace(batch.span().through) != Some(batch.span().after);
-            }
-            if !is_new || has_gap || !self.links.is_metered() {
-                for message in waiting.drain(..) {
+                let message = encoder.encode(&batch)?;
+                let has_gap =
+                    sent_through.replace(batch.span().through) != Some(batch.span().after);
+                if self.links.is_metered() && !has_gap {
+                    channel.send_deferred(&message).await?;
+                } else {
                     channel.send(&message).await?;
+                    // On a slow link, skip to the newest row instead of queuing stale ones.
+                    channel.drained().await?;
                 }
-                // On a slow link, skip to the newest row instead of queuing stale ones.
-                channel.drained().await?;
+                if has_gap {
+                    self.backfill_due.notify_one();
+                }
             }
-            if has_gap {
-                self.backfill_due.notify_one();
-            }
-            is_new = tokio::select! {
-                _ = newest.changed() => true,
-                () = self.flush_due.notified() => false,
+            tokio::select! {
+                _ = newest.changed() => {}
                 error = channel.closed() => return Err(error.into()),
-            };
+            }
         }
         Ok(channel.finish().await?)
     }

@@ -100,6 +100,11 @@ impl ChannelWriter {
         })
     }
 
+    /// Makes later writes wait for the session's next packet, instead of causing one.
+    pub(crate) fn set_deferred(&mut self, is_deferred: bool) {
+        self.writer.is_deferred = is_deferred;
+    }
+
     /// Returns the number of bytes queued but not yet sent.
     pub fn queued_bytes(&self) -> usize {
         self.writer.queued_bytes()

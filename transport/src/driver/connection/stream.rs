@@ -24,6 +24,8 @@ pub(crate) struct SendStream {
     connection: QuicConnection,
     id: StreamId,
     finished: bool,
+    /// Whether written data waits until the connection sends something else.
+    pub(crate) is_deferred: bool,
 }
 
 /// The receive half of a stream. Dropping it early sends `STOP_SENDING`.
@@ -98,7 +100,7 @@ impl QuicConnection {
 
 impl SendStream {
     pub(crate) fn new(connection: QuicConnection, id: StreamId) -> Self {
-        Self { connection, id, finished: false }
+        Self { connection, id, finished: false, is_deferred: false }
     }
 
     /// Queues all of `chunk` for sending, and waits if the stream's queue is full. If the future is
@@ -209,7 +211,9 @@ impl SendStream {
                     self.finished = true;
                 }
                 let class = state.outgoing.class(self.id);
-                shared.transmit_written(state, class);
+                if is_last || !self.is_deferred {
+                    shared.transmit_written(state, class);
+                }
                 Poll::Ready(Ok(()))
             }
             OfferOutcome::Full => Poll::Pending,
