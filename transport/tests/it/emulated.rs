@@ -16,7 +16,7 @@ use novacron_transport::{
 };
 use tokio::runtime::Runtime;
 
-use crate::cluster::{Cluster, accept_session, member, soon, until};
+use crate::cluster::{Cluster, accept_session, soon, until};
 use crate::fallback::assert_lossless_during;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -78,14 +78,20 @@ impl EmulatedPair {
             async move { Endpoint::bind(listen, store, options).unwrap() }
         };
         let near = runtimes[0].spawn(bind(cluster.host(1))).await.unwrap();
-        let far = runtimes[1].spawn(bind(cluster.member(1))).await.unwrap();
+        // Bulk sessions connect two hosts. A member gives up on a silent host much sooner.
+        let far = match kind {
+            SessionKind::General => cluster.member(1),
+            SessionKind::Bulk => cluster.host(2),
+        };
+        let peer = Some(far.peer());
+        let far = runtimes[1].spawn(bind(far)).await.unwrap();
         let accepting = far.clone();
         let accepted = runtimes[1].spawn(async move { accept_session(&accepting).await });
         let (dialling, address) = (near.clone(), (link.b().address(), PORT).into());
         let dialled = runtimes[0].spawn(async move {
             match kind {
-                SessionKind::General => dialling.connect(address, member(1)).await,
-                SessionKind::Bulk => dialling.connect_for_bulk(address, member(1)).await,
+                SessionKind::General => dialling.connect(address, peer).await,
+                SessionKind::Bulk => dialling.connect_for_bulk(address, peer).await,
             }
         });
         let (host, member) = (dialled.await.unwrap().unwrap(), accepted.await.unwrap());
