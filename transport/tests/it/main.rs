@@ -16,6 +16,7 @@ mod identity;
 mod joining;
 mod links;
 mod raw;
+mod relay;
 mod renewal;
 mod revocation;
 mod rotation;
