@@ -43,11 +43,12 @@ bench-dashboard: $(NODE_MODULES) ## Measure the dashboard with 10 and 10,000 VMs
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
 	"$$NOVACRON_BIN_DIR/novacron-bench" dashboard
 
-bench-dwcp: ## Compare the transport with TCP, gRPC, quinn and s2n-quic (root); QUICK=1, TRACES=DIR
+bench-dwcp: ## Compare the transport with TCP, gRPC, quinn and s2n-quic (root); QUICK=1, TRACES=DIR, CASES=trace
 	@packaging/setup.sh build
 	$(BUILD_BENCH)
 	$(CARGO) build --release --locked --manifest-path bench/peers/Cargo.toml --target-dir target
-	target/release/novacron-bench dwcp $(if $(QUICK),--quick) $(if $(TRACES),--traces $(TRACES))
+	target/release/novacron-bench dwcp $(if $(QUICK),--quick) $(if $(TRACES),--traces $(TRACES)) \
+		$(if $(CASES),--only $(CASES))
 
 bench-predict: ## Compare bandwidth prediction with simple predictors; TRACES=DIR
 	@packaging/setup.sh build
@@ -119,11 +120,12 @@ bench-encryption: ## Compare start, backup and migration of an encrypted and a p
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
 	"$$NOVACRON_BIN_DIR/novacron-bench" encryption
 
-bench-uplink: ## Measure the traffic of idle hosts and the missed deadlines of a busy uplink (root); TRACES=DIR, CASES=failover,relay
+bench-uplink: ## Measure the traffic of idle hosts and the missed deadlines of a busy uplink (root); TRACES=DIR, BASELINE=DIR, CASES=failover,relay
 	@packaging/setup.sh build lab
 	$(if $(NOVACRON_BIN_DIR),,$(BUILD_BENCH))
 	export NOVACRON_BIN_DIR="$(or $(NOVACRON_BIN_DIR),target/release)"
-	"$$NOVACRON_BIN_DIR/novacron-bench" uplink $(if $(TRACES),--traces $(TRACES)) $(if $(CASES),--only $(CASES))
+	"$$NOVACRON_BIN_DIR/novacron-bench" uplink $(if $(TRACES),--traces $(TRACES)) $(if $(CASES),--only $(CASES)) \
+		$(if $(BASELINE),--baseline "$(BASELINE)")
 
 bench-start: ## Compare `vm start` with `virsh start` (root)
 	@packaging/setup.sh build lab

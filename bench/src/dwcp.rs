@@ -52,6 +52,8 @@ pub(crate) enum Experiment {
     Queueing,
     /// Measure fairness between flows and against TCP CUBIC
     Fairness,
+    /// Measure goodput with one transfer in each direction
+    Duplex,
     /// Measure goodput on bandwidth traces (requires --traces)
     Trace,
     /// Measure goodput and CPU time on loopback with MTU 1500
@@ -102,6 +104,9 @@ pub(crate) struct DwcpArguments {
     /// Read bandwidth traces from this directory (CSV files with columns `run,second,mbps`)
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
+    /// Replay the recordings with these numbers [default: some with odd numbers]
+    #[arg(long, value_delimiter = ',')]
+    recordings: Vec<u32>,
     /// Write results to this file [default: bench/dwcp.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
@@ -124,6 +129,7 @@ pub(crate) struct TransportBench {
     quick: bool,
     filter: PathFilter,
     traces: Option<PathBuf>,
+    recordings: Vec<u32>,
     dirs: AtomicUsize,
     out: PathBuf,
 }
@@ -157,6 +163,7 @@ pub(crate) fn run(arguments: DwcpArguments) -> Result<()> {
             Experiment::Command => commands::run(&mut bench)?,
             Experiment::Queueing => goodput::queueing(&mut bench)?,
             Experiment::Fairness => fairness::run(&mut bench)?,
+            Experiment::Duplex => fairness::duplex(&mut bench)?,
             Experiment::Trace if arguments.only.is_empty() && bench.traces.is_none() => {
                 progress("skipping trace replay: pass a trace directory with --traces");
             }
@@ -235,6 +242,7 @@ impl TransportBench {
                 buffers_bdp: arguments.buffer.clone(),
             },
             traces: arguments.traces.clone(),
+            recordings: arguments.recordings.clone(),
             dirs: AtomicUsize::new(0),
             out,
         })

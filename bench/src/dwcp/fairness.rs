@@ -28,11 +28,17 @@ pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     Ok(())
 }
 
+pub(super) fn duplex(bench: &mut TransportBench) -> Result<()> {
+    match bench.select(vec![PATH]).is_empty() {
+        true => Ok(()),
+        false => measure(bench, PATH.case("both directions"), both_directions),
+    }
+}
+
 fn shares(bench: &mut TransportBench) -> Result<()> {
     let case = with(PATH.case("fairness"), "against", json!("one tcp-cubic"));
     measure(bench, case, against_cubic)?;
     measure(bench, PATH.case("after cubic"), after_cubic)?;
-    measure(bench, PATH.case("both directions"), both_directions)?;
     let flow_counts: &[u8] = if bench.quick { &[2] } else { &[2, 8] };
     for &flows in flow_counts {
         let case = with(PATH.case("fairness"), "flows", json!(flows));

@@ -31,7 +31,7 @@ enum Better {
     Less,
 }
 
-const TOPICS: [Topic; 17] = [
+const TOPICS: [Topic; 18] = [
     topic("Goodput, Mbit/s", "goodput", "goodput", Better::More),
     topic("Goodput, % of the maximum for 1500-byte packets", "goodput", "share", Better::More),
     topic("RTT during the transfer, p95, ms", "goodput", "rtt_p95", Better::Less),
@@ -72,6 +72,12 @@ const TOPICS: [Topic; 17] = [
         Better::Less,
     ),
     topic("Goodput on bandwidth traces, % of link capacity", "trace", "share", Better::More),
+    topic(
+        "One-way command latency on bandwidth traces, p99, ms",
+        "trace",
+        "one_way_p99",
+        Better::Less,
+    ),
     topic("Loopback goodput at MTU 1500, Mbit/s", "loopback", "goodput", Better::More),
     topic("Loopback CPU time of both ends at MTU 1500, s/GB", "loopback", "cpu", Better::Less),
 ];

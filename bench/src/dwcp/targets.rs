@@ -116,7 +116,7 @@ fn all(cells: &Cells<'_>) -> Vec<TargetCheck> {
         cells.worst("share after TCP CUBIC", "%", "after cubic", "share", |_| Some(AtLeast(35.0))),
         cells.worst("share after TCP CUBIC", "%", "after cubic", "share", |_| Some(AtMost(65.0))),
         cells.worst("utilization in both directions", "%", "both directions", "share", |_| {
-            Some(AtLeast(80.0))
+            Some(AtLeast(85.0))
         }),
         cells.worst_ratio(
             "utilization on traces / best baseline",
@@ -125,6 +125,7 @@ fn all(cells: &Cells<'_>) -> Vec<TargetCheck> {
             &PEERS,
             |_| Some(AtLeast(0.98)),
         ),
+        cells.worst_latency_on_traces(),
         cells.worst("link utilization on bandwidth traces", "%", "trace", "share", |_| {
             Some(AtLeast(90.0))
         }),
@@ -209,6 +210,22 @@ impl Cells<'_> {
             Some(TargetCheck { description, measured, bound, unit: "x", cell })
         });
         worst_of(checks)
+    }
+
+    /// Compares the command latency on each trace with that of the transport with the highest goodput there.
+    fn worst_latency_on_traces(&self) -> Option<TargetCheck> {
+        worst_of(self.ours("trace", "one_way_p99").filter_map(|record| {
+            let cell = label(&record.case);
+            let value = |peer, metric| {
+                self.of(peer, "trace", metric).find(|it| label(&it.case) == cell).map(|it| it.value)
+            };
+            let peers = PEERS
+                .iter()
+                .filter_map(|peer| value(peer, "share").zip(value(peer, "one_way_p99")));
+            let measured = record.value / peers.max_by(|a, b| a.0.total_cmp(&b.0))?.1;
+            let description = "command p99 on traces / that of the fastest baseline";
+            Some(TargetCheck { description, measured, bound: Bound::AtMost(0.5), unit: "x", cell })
+        }))
     }
 
     /// Computes the ratio of two NovaCron metrics, `metric / of`, for each benchmark case. Returns

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use novacron_link::trace::{self, Run};
 use novacron_link::{LinkConfig, Loss};
+use novacron_workload::Span;
 use serde_json::json;
 
 use super::TransportBench;
@@ -17,9 +18,11 @@ use super::exchange::WorkloadRun;
 use super::link::{Network, payload_mbps, window_bytes};
 use super::runs::{ComparisonCase, Measurement};
 use super::system::{SenderPlan, System};
+use crate::harness::samples::ms;
 
-/// Measures goodput on a few recordings from each bandwidth trace file. Picks evenly spaced
-/// recordings, because adjacent ones were captured under similar conditions.
+/// Measures a few recordings from each bandwidth trace file. By default they have odd numbers,
+/// because the congestion controller is tuned on the others. They are evenly spaced, because adjacent
+/// ones were captured under similar conditions.
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     let Some(dir) = bench.traces.clone() else {
         bail!(
@@ -34,10 +37,14 @@ pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     for file in files(&dir)? {
         let text = fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
         let runs = trace::parse(&text).with_context(|| format!("read {}", file.display()))?;
-        let long: Vec<Run> =
-            runs.into_iter().filter(|run| run.mbps.len() as u64 >= TRACE_SECONDS_MIN).collect();
+        let is_wanted = |run: &Run| match bench.recordings.as_slice() {
+            [] => run.id % 2 == 1,
+            ids => ids.contains(&run.id),
+        };
+        let is_long = |run: &Run| run.mbps.len() as u64 >= TRACE_SECONDS_MIN;
+        let long: Vec<Run> = runs.into_iter().filter(is_long).filter(is_wanted).collect();
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        for run in spread(&long, count) {
+        for run in spread(&long, count.max(bench.recordings.len())) {
             measure(bench, &name, run, window)?;
         }
     }
@@ -78,7 +85,7 @@ fn mean_mbps(trace: &Run) -> f64 {
 }
 
 /// Measures goodput while replaying `trace`, both in Mbit/s and as a percentage of the bandwidth
-/// available during the measurement.
+/// available during the measurement, and the latency of commands beside it.
 fn once(
     bench: &TransportBench,
     trace: &Run,
@@ -91,7 +98,11 @@ fn once(
     let windows = Some(window_bytes(mean_mbps(trace), RTT, 4.0));
     let mut exchange = WorkloadRun::start(bench, system, network.nodes(), windows)?;
     let length = WARM_UP + window;
-    let began_us = exchange.send(bench, &SenderPlan::bulk(1, Duration::ZERO, length + SLACK))?;
+    let plan = SenderPlan {
+        commands: vec![Span::new(Duration::ZERO, length)],
+        ..SenderPlan::bulk(1, Duration::ZERO, length + SLACK)
+    };
+    let began_us = exchange.send(bench, &plan)?;
     let began = network.emulator.now();
     let reported = exchange.finish(length + SLACK)?;
     let from_us = began_us + micros(WARM_UP);
@@ -102,7 +113,12 @@ fn once(
     let offered = rate.bytes_between(from, from + Duration::from_secs_f64(seconds));
     let offered = payload_mbps(offered.unwrap_or_default() as f64);
     let mbps = bytes as f64 * 8.0 / 1e6 / seconds.max(f64::MIN_POSITIVE);
-    Ok(vec![("goodput", mbps, "Mbit/s"), ("share", bytes as f64 * 100.0 / offered.max(1.0), "%")])
+    let commands = reported.commands(from_us, from_us + micros(window));
+    Ok(vec![
+        ("goodput", mbps, "Mbit/s"),
+        ("share", bytes as f64 * 100.0 / offered.max(1.0), "%"),
+        ("one_way_p99", ms(commands.one_way.percentile(99)), "ms"),
+    ])
 }
 
 const RTT: Duration = Duration::from_millis(50);
