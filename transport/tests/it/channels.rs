@@ -1,9 +1,14 @@
 //! Bidirectional byte channels.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
+use novacron_protocol::wire::telemetry::TelemetryResponse;
+use novacron_transport::telemetry::{PushChannel, PushReceiver};
 use novacron_transport::{Channel, ChannelReader, SessionError};
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::{SessionPair, any_request, soon};
 
@@ -103,4 +108,34 @@ async fn early_data_arrives_before_channel_is_accepted() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn deferred_samples_wait_for_the_next_packet() {
+    let pair = SessionPair::new().await;
+    let agreed = async {
+        let call = pair.member.accept_call().await.unwrap();
+        let (now, have) = Default::default();
+        let response = CallResponse::Telemetry(TelemetryResponse::Push { now, have });
+        PushReceiver::new(call.open_channel(&response).await.unwrap())
+    };
+    let open = PushChannel::open(&pair.host, TrafficClass::Telemetry);
+    let (opened, mut receiver) = soon(async { tokio::join!(open, agreed) }).await;
+    let mut channel = opened.unwrap().0;
+
+    // ACKs and the packets of MTU discovery can carry the first rows.
+    let quiet = Duration::from_millis(200);
+    soon(async {
+        loop {
+            sleep(quiet).await;
+            channel.send_deferred(b"row").await.unwrap();
+            pair.host.set_rate_max(None);
+            if timeout(quiet, receiver.frames()).await.is_err() {
+                break;
+            }
+        }
+    })
+    .await;
+    pair.host.send(TrafficClass::Lease, &0_u8).await.unwrap();
+    assert_eq!(soon(receiver.frames()).await.unwrap().unwrap(), [&b"row"[..]]);
 }

@@ -172,7 +172,10 @@ impl QuicConnection {
 
     /// Caps the send rate, including headers and retransmissions.
     pub(crate) fn set_rate_max(&self, rate: Option<Bitrate>) {
-        self.shared().with(|state| state.set_rate_max(Instant::now(), rate));
+        // Waking the driver would send the data that waits for the next packet.
+        if self.shared().lock().policy.site_cap != rate {
+            self.shared().with(|state| state.set_rate_max(Instant::now(), rate));
+        }
     }
 
     /// Pings the peer whenever it has been quiet for `interval`.
