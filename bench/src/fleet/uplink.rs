@@ -124,16 +124,19 @@ fn start_shop(number: usize, case: IdleCase, binaries: Binaries) -> Result<(Lab,
         host.set_metrics_interval(Duration::from_secs(10))?;
         host.agent.kill()?;
     }
-    lab.start()?;
+    lab.start_hypervisors()?;
+    lab.start_members()?;
     let (fleet, cli) = (lab.fleet(), lab.cli());
+    if case != IdleCase::Unmetered {
+        cli.run_line(&format!("site create {SITE} --metered --link-caps 1GB/month"))?;
+    }
+    lab.start_agents()?;
+    fleet.wait_complete(lab.plan.members, HOSTS, LIMIT)?;
     fleet.import_with_disk("os", &lab.guest, "")?;
     for (vm, options) in [("till", " --ha --replicate 1m"), ("a", ""), ("b", ""), ("c", "")] {
         cli.run_line(&format!("vm create {vm} --image os --memory 128MiB{options}"))?;
     }
     wait::until("the replica", LIMIT, || Ok(fleet.vm("till")?.replica.and_then(|it| it.at)))?;
-    if case != IdleCase::Unmetered {
-        cli.run_line(&format!("site edit {SITE} --metered --link-caps 1GB/month"))?;
-    }
     if case == IdleCase::MemberUnreachable {
         let follower = if fleet.leader()? == "m3" { 2 } else { 3 };
         lab.members[follower - 1].daemon.kill()?;
