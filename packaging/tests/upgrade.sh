@@ -53,6 +53,15 @@ guests() { for host in "${HOSTS[@]}"; do container_run "$host" pgrep qemu-system
 boot() { container_boot "$1" --bind-ro="$RUN/packages:/debs"; }
 sign() { packaging/release/sign-package.sh "$RUN/release.key" "$1" "${2:-$VERSION}"; }
 upgrade() { nc upgrade start --key "$RUN/release.pub" --observe "${OBSERVE:-10s}" "$@"; }
+# Deletes the packages that the hosts $1... have downloaded.
+forget_packages() {
+    local host file
+    for host in "$@"; do
+        for file in "$RUN/$host/var/lib/novacron/agent/images"/*; do
+            if [ -f "$file" ] && dpkg-deb --info "$file" &>/dev/null; then rm "$file"; fi
+        done
+    done
+}
 # Copies the package $1 to $RUN/broken.deb, with the line $2 added to its service.
 break_package() {
     local units
@@ -95,6 +104,10 @@ for node in "${MEMBERS[@]}"; do
         eventually nc cluster status
         container_run "$node" runuser -u novacron -- novacron-controlplane join "$(nc token create --role member)"
     fi
+    sed -i '1i tunnel_listen = "0.0.0.0:443"' "$RUN/$node/etc/novacron/controlplane.toml"
+    printf '[Service]\n%s=CAP_NET_BIND_SERVICE\n%s=CAP_NET_BIND_SERVICE\n' CapabilityBoundingSet AmbientCapabilities |
+        install -Dm 644 /dev/stdin "$RUN/$node/etc/systemd/system/novacron-controlplane.service.d/override.conf"
+    container_run "$node" systemctl daemon-reload
     container_run "$node" systemctl start novacron-controlplane
 done
 nc site create edge >/dev/null
@@ -164,17 +177,36 @@ all_run "$VERSION" h5
 nc vm create after-cut --image tiny --memory 128MiB --host-label node=h5
 nc vm delete after-cut
 
+step "a host whose only way out is a plain or an inspecting proxy upgrades"
+squid_dir=$(mktemp -d)
+ip netns exec "$RUN_NAME" timeout --signal=INT 600 tests/scripts/lab/squid.sh "$squid_dir" 192.0.2.254 &
+squid=$!
+trap 'kill -INT $squid 2>/dev/null || true; rm -rf "$squid_dir"; remove_containers' EXIT
+ip netns exec "$RUN_NAME-h4" nft 'add table ip proxy
+    add chain ip proxy output { type filter hook output priority 0; }
+    add rule ip proxy output oifname lan ip daddr != 192.0.2.254 drop'
+for port in 3128 3129; do
+    forget_packages h4
+    echo "proxy = 'http://shop:p%40ss@192.0.2.254:$port'" | install -Dm 600 /dev/stdin "$RUN/h4/etc/novacron/agent.d/proxy.toml"
+    container_run h4 systemctl restart novacron-agent
+    eventually container_run h4 sh -c "ss -Htn state established dport $port | grep ."
+    eventually all_connected
+    OBSERVE=2s upgrade --no-backup --selector node=h4 "$AGENT" >/dev/null || fail "the upgrade through port $port failed"
+    all_run "$NEXT" h4
+    nc upgrade rollback >/dev/null || fail "the rollback through port $port failed"
+done
+ip netns exec "$RUN_NAME-h4" nft delete table ip proxy
+rm "$RUN/h4/etc/novacron/agent.d/proxy.toml"
+container_run h4 systemctl restart novacron-agent
+eventually all_connected
+
 step "the cluster upgrades under load"
 uplink_bytes() {
     for host in "${HOSTS[@]}"; do ip netns exec "$RUN_NAME-$host" nft list table ip uplink; done |
         awk '/counter/ { sum += $NF } END { print sum }'
 }
 # Without the cached packages, all of the new one must cross the site's link.
-for host in "${HOSTS[@]}"; do
-    for file in "$RUN/$host/var/lib/novacron/agent/images"/*; do
-        if [ -f "$file" ] && dpkg-deb --info "$file" &>/dev/null; then rm "$file"; fi
-    done
-done
+forget_packages "${HOSTS[@]}"
 before=$(uplink_bytes)
 (
     round=0

@@ -8,7 +8,7 @@ set -euo pipefail
 release=$1
 root=$(realpath -m "$(dirname "$0")/../../target/hosts")/$release/root
 packages=(libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils ovmf swtpm-tools dnsmasq-base nftables iproute2
-    conntrack libguestfs0 libnbd0 ca-certificates curl e2fsprogs procps busybox-static cpio)
+    conntrack wireguard-tools libguestfs0 libnbd0 ca-certificates curl e2fsprogs procps busybox-static cpio)
 # Unstable is never booted. It only supplies the newest libvirt and QEMU.
 [ "$release" = sid ] || packages+=(linux-image-amd64 systemd-sysv dbus libpam-systemd udev kmod apparmor ifupdown
     openssh-server sudo iputils-ping nfs-common ceph-common qemu-block-extra dpkg-repack ipmitool nut-client tpm2-tools)

@@ -63,7 +63,8 @@ class Fleet:
         config.write_text(f"""name = "m1"
             data_dir = "{self.context.parent}"
             advertise = "{OUTSIDE}:7410"
-            api_advertise = "{OUTSIDE}:7411"\n""")
+            api_advertise = "{OUTSIDE}:7411"
+            tunnel_listen = "0.0.0.0:443"\n""")
         run([program, "init", "--config", config])
         self.serve("member", program, "run", "--config", config)
         wait_for("the member", lambda: self.cli("cluster status"))

@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use novacron_tests::lab::Lab;
+use novacron_tests::lab::binaries::workspace;
 use novacron_tests::lab::hypervisor::Driver;
-use novacron_tests::lab::process::{self, Daemon};
+use novacron_tests::lab::process::Daemon;
 use novacron_tests::lab::shop::{GATEWAY, Shop};
 use novacron_tests::wait;
 
@@ -33,42 +33,10 @@ impl Squid {
     fn start(lab: &Lab, shop: &Shop) -> Result<Self> {
         shop.set_uplink(false)?;
         let dir = tempfile::tempdir()?;
-        let at = dir.path().display();
-        let bump = format!("ssl-bump tls-cert={at}/ca.pem generate-host-certificates=on");
-        let config = format!(
-            "http_port {GATEWAY}:{PLAIN}
-             http_port {GATEWAY}:{INSPECTING} {bump}
-             http_port {GATEWAY}:{WITHOUT_WEBSOCKETS} {bump} name=strict
-             auth_param basic program /usr/lib/squid/basic_ncsa_auth {at}/users
-             sslcrtd_program /usr/lib/squid/security_file_certgen
-             acl known proxy_auth REQUIRED
-             acl https port 443
-             acl strict myportname strict
-             http_access deny !https
-             http_access allow known
-             ssl_bump bump all
-             sslproxy_cert_error allow all
-             http_upgrade_request_protocols websocket allow !strict
-             access_log stdio:{at}/access.log
-             cache_log {at}/cache.log
-             pid_filename none
-             pinger_enable off
-             visible_hostname router
-             max_filedescriptors 1024
-             cache deny all\n"
-        );
-        fs::write(dir.path().join("squid.conf"), config)?;
-        let prepare = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=Inspection -keyout key.pem -out ca.pem
-                       cat key.pem >>ca.pem; echo shop:$(openssl passwd -apr1 p@ss) >users; chown -R proxy .";
-        process::output(Command::new("sh").args(["-ec", prepare]).current_dir(&dir))?;
+        let script = workspace().join("tests/scripts/lab/squid.sh");
         let mut argv = shop.router.entry();
-        // Each instance needs its own name for its shared memory.
-        let line = format!(
-            "/usr/sbin/squid -N -n nc{}{} -f {at}/squid.conf",
-            lab.plan.name,
-            std::process::id()
-        );
-        argv.extend(line.split(' ').map(str::to_owned));
+        argv.extend([&script, dir.path()].map(|path| path.display().to_string()));
+        argv.push(GATEWAY.to_string());
         let mut daemon = Daemon::new("squid", argv, &lab.dir().join("squid.log"));
         daemon.start()?;
         wait::for_true("squid to listen", LIMIT, || {
