@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_daemon::clock;
+use novacron_daemon::{Clock, clock};
 use novacron_protocol::limits::CAP_MIN;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::FromAgent;
@@ -33,6 +33,9 @@ pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of one-second ticks between saves of the bandwidth usage to disk. A crash loses at most a
 /// minute of accounting.
 const TICKS_PER_SAVE: u32 = 60;
+/// Number of ticks after which an agent that reaches no member trusts its own clock. If that is ahead, it
+/// starts a new month and forgets the count.
+const TICKS_WITHOUT_CLUSTER_TIME: u32 = 600;
 const FILE: &str = "link.bin";
 
 /// This host's use of a link with bandwidth caps.
@@ -50,6 +53,8 @@ pub(crate) struct CappedLink {
     direct: [BTreeMap<u32, RateUsage>; 2],
     measured_at: Duration,
     ticks: u32,
+    /// Bytes that wait for the cluster's time, to be counted in the right day and month.
+    uncounted: ByteCount,
 }
 
 /// Traffic of one session.
@@ -118,6 +123,7 @@ impl CappedLink {
             direct: Default::default(),
             measured_at: clock::since_boot(),
             ticks: 0,
+            uncounted: ByteCount::ZERO,
         }
     }
 
@@ -149,14 +155,20 @@ impl CappedLink {
     /// updates all limits.
     pub(crate) fn rebalance(
         &mut self,
-        at: Timestamp,
+        wall: Clock,
         sessions: &[Session],
         leader: Option<&Session>,
     ) {
-        let now = clock::since_boot();
+        // Asked first, because the time can arrive at any moment.
+        let is_time_known = wall.is_following() || self.ticks >= TICKS_WITHOUT_CLUSTER_TIME;
+        let (now, at) = (clock::since_boot(), wall.timestamp());
         let bytes = self.measure(now, sessions);
-        let bytes = if is_on_flat_rate() { ByteCount::ZERO } else { bytes };
-        self.share.handle_transferred(now, &self.caps, at, bytes);
+        if !is_on_flat_rate() {
+            self.uncounted += bytes;
+        }
+        if is_time_known {
+            self.share.handle_transferred(now, &self.caps, at, std::mem::take(&mut self.uncounted));
+        }
         let cap = self.share.site_cap(&self.current_caps(), at);
         // A migration pauses between its steps. At the rate that this suggests, its next call would time out.
         for (id, usage) in self.direct.iter_mut().flatten() {

@@ -449,7 +449,7 @@ impl Agent {
         }
         if let Some(link) = &mut self.link {
             link.set_metered(self.core.saves_traffic());
-            link.rebalance(self.clock.timestamp(), &uplink.sessions(), leader.as_ref());
+            link.rebalance(self.clock, &uplink.sessions(), leader.as_ref());
             self.samples.set_quota_used(link.monthly_quota_used(self.clock.timestamp()));
         }
     }

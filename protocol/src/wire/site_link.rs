@@ -28,7 +28,7 @@ pub struct LinkGrant {
     pub usage: [PeriodUsage; 2],
 }
 
-/// Bytes sent and received in the day or billing month that began at `start`.
+/// Bytes sent and received in the day or billing month that began at `start`, a local time written as UTC.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PeriodUsage {
     pub start: Timestamp,
@@ -40,10 +40,7 @@ impl PeriodUsage {
     pub fn record(&mut self, start: Timestamp, bytes: ByteCount) {
         // Reset the counter only when a later day or month starts. If the clock steps back, a reset
         // could let traffic exceed the quota and incur charges.
-        if start > self.start {
-            *self = Self { start, used: ByteCount::ZERO };
-        }
-        self.used += bytes;
+        *self = Self { start, used: self.used_since(start) + bytes };
     }
 
     /// Returns the bytes counted in the period that began at `start`.

@@ -50,9 +50,19 @@ impl LocalTime {
         Self { local: offset.to_datetime(at.expect("the time is clamped")), offset }
     }
 
+    /// Returns the same date and time in UTC. Its days and months identify the local ones, and stay the
+    /// same when the offset changes.
+    pub(super) fn as_utc(self) -> Self {
+        Self { offset: Offset::UTC, ..self }
+    }
+
     /// Returns the weekday, with Monday as 0.
     pub(super) fn weekday(self) -> u8 {
         self.local.weekday().to_monday_zero_offset() as u8
+    }
+
+    pub(super) fn day_of_month(self) -> u8 {
+        self.local.day() as u8
     }
 
     pub(super) fn minute_of_day(self) -> u16 {

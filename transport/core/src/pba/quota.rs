@@ -4,6 +4,7 @@ use bincode::{Decode, Encode};
 use novacron_protocol::wire::site_link::PeriodUsage;
 use novacron_protocol::{Bitrate, ByteCount, Timestamp};
 
+use super::calendar::{LocalTime, UtcOffset};
 use super::caps::BandwidthCaps;
 
 /// Bytes transferred in the current local day and billing month.
@@ -24,9 +25,12 @@ pub struct RemainingQuota {
 impl QuotaMeter {
     /// Records `bytes` sent or received over the link.
     pub fn handle_transferred(&mut self, caps: &BandwidthCaps, at: Timestamp, bytes: ByteCount) {
-        let local = caps.local(at);
+        let local = caps.local(at).as_utc();
         self.day.record(local.day_start(), bytes);
-        let (month, _) = local.month(caps.per_month().map_or(1, |month| month.first_day));
+        // While the quota is lifted, its month goes on.
+        let last_day = || LocalTime::new(self.month.start, UtcOffset::UTC).day_of_month().min(28);
+        let (month, _) =
+            local.month(caps.per_month().map_or_else(last_day, |month| month.first_day));
         self.month.record(month, bytes);
     }
 
@@ -35,11 +39,12 @@ impl QuotaMeter {
     pub fn allowance(&self, caps: &BandwidthCaps, at: Timestamp) -> Option<RemainingQuota> {
         let local = caps.local(at);
         let day = caps.per_day().map(|bytes| RemainingQuota {
-            remaining: bytes.saturating_sub(self.day.used_since(local.day_start())),
+            remaining: bytes.saturating_sub(self.day.used_since(local.as_utc().day_start())),
             renewed_at: local.day_end(),
         });
         let month = caps.per_month().map(|month| {
-            let (start, end) = local.month(month.first_day);
+            let (start, end) =
+                (local.as_utc().month(month.first_day).0, local.month(month.first_day).1);
             let remaining = month.bytes.saturating_sub(self.month.used_since(start));
             RemainingQuota { remaining, renewed_at: end }
         });
@@ -130,6 +135,32 @@ mod tests {
         let yesterday = at("2026-11-29T23:00:00Z");
         meter.handle_transferred(&caps, yesterday, ByteCount(1_000_000_000));
         assert_eq!(meter.allowance(&caps, yesterday).unwrap().remaining, ByteCount(5_000_000_000));
+    }
+
+    #[test]
+    fn end_of_daylight_saving_time_does_not_refund_quota() {
+        let (summer, winter) = (caps("utc+02:00; 10GB/month"), caps("utc+01:00; 10GB/month"));
+        let (mut meter, now) = (QuotaMeter::default(), at("2026-10-25T01:00:00Z"));
+        meter.handle_transferred(&summer, now, ByteCount(4_000_000_000));
+        meter.handle_transferred(&winter, now, ByteCount(1_000_000_000));
+        assert_eq!(meter.allowance(&winter, now).unwrap().remaining, ByteCount(5_000_000_000));
+    }
+
+    #[test]
+    fn quota_renews_after_a_clock_that_was_ahead_is_corrected() {
+        let (caps, mut meter) = (caps("10GB/day"), QuotaMeter::default());
+        meter.handle_transferred(&caps, at("2031-01-01T12:00:00Z"), ByteCount(1));
+        meter.handle_transferred(&caps, at("2026-11-30T12:00:00Z"), ByteCount(10_000_000_000));
+        assert_eq!(meter.rate_max(&caps, at("2026-12-01T00:00:00Z")), None);
+    }
+
+    #[test]
+    fn month_goes_on_while_the_quota_is_lifted() {
+        let (caps, mut meter) = (caps("10GB/month from 15"), QuotaMeter::default());
+        let now = at("2027-01-04T12:00:00Z");
+        meter.handle_transferred(&caps, now, ByteCount(4_000_000_000));
+        meter.handle_transferred(&BandwidthCaps::default(), now, ByteCount(1_000_000_000));
+        assert_eq!(meter.allowance(&caps, now).unwrap().remaining, ByteCount(5_000_000_000));
     }
 
     proptest! {

@@ -28,6 +28,8 @@ mod tests;
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The leader keeps an equal share free for a host that reports this rarely.
 const METERED_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+/// A host reports once it has counted this part of the remaining quota for the other hosts.
+const GUESSED_PART_MAX: u64 = 16;
 const GRANT_LIFETIME: Duration = Duration::from_secs(10);
 const RESERVE_AFTER: Duration = Duration::from_secs(12);
 const EQUAL_SHARE_AFTER: Duration = Duration::from_secs(25);
@@ -161,6 +163,13 @@ impl HostShare {
         self.saved.own.handle_transferred(caps, at, bytes);
         self.saved.known.handle_transferred(caps, at, bytes);
         self.saved.assumed.handle_transferred(caps, at, assumed);
+        // A metered host reports rarely. It must ask before its guess alone uses the quota up.
+        let remaining =
+            |meter: &QuotaMeter| meter.allowance(caps, at).map_or(0, |it| it.remaining.0);
+        let known = remaining(&self.saved.known);
+        if remaining(&self.saved.assumed) < known - known / GUESSED_PART_MAX {
+            self.report_at = Duration::ZERO;
+        }
     }
 
     /// Applies the leader's response to [`Self::poll_demand`].
@@ -187,7 +196,7 @@ impl HostShare {
     pub fn monthly_quota_used(&self, caps: &BandwidthCaps, at: Timestamp) -> Option<f64> {
         let quota = caps.per_month()?;
         let ([_, month], (start, _)) =
-            (self.saved.assumed.usage(), caps.local(at).month(quota.first_day));
+            (self.saved.assumed.usage(), caps.local(at).as_utc().month(quota.first_day));
         Some(month.used_since(start).0 as f64 / quota.bytes.0.max(1) as f64)
     }
 

@@ -106,3 +106,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn one_metered_host_can_use_the_whole_quota() {
+    let (caps, at) = ("50MB/month".parse().unwrap(), Timestamp(1_800_000_000_000));
+    let (mut leader, mut host, mut sent_mb) = (SiteAllocator::default(), HostShare::default(), 0);
+    host.set_metered(true);
+    while host.site_cap(&caps, at).is_none() {
+        let now = Duration::from_secs(sent_mb);
+        if let Some(report) = host.poll_demand(now, None, [CAP; 2]) {
+            host.handle_grant(
+                now,
+                leader.handle_demand(now, id(0), report, (0..3).map(id)).unwrap(),
+            );
+        }
+        host.handle_transferred(now, &caps, at, ByteCount(1_000_000));
+        sent_mb += 1;
+    }
+    assert!((48..=50).contains(&sent_mb), "{sent_mb} MB");
+}
