@@ -112,13 +112,19 @@ pub(crate) async fn send(
         if read.map_err(|error| SessionError::BadBody(error.to_string()))? == 0 {
             return Ok(());
         }
-        match tokio::time::timeout(STALL_TIMEOUT, writer.write(buffer.freeze())).await {
-            Ok(Ok(())) => {}
-            Ok(Err(WriteError::ConnectionLost(error))) => {
-                return Err(connection.session_error(error));
+        let chunk = buffer.freeze();
+        loop {
+            let queued = writer.queued_bytes();
+            match tokio::time::timeout(STALL_TIMEOUT, writer.write(chunk.clone())).await {
+                Ok(Ok(())) => break,
+                Ok(Err(WriteError::ConnectionLost(error))) => {
+                    return Err(connection.session_error(error));
+                }
+                Ok(Err(WriteError::Stopped)) => return Ok(()),
+                // At the rate of a held transfer, the queue takes minutes to make room.
+                Err(_) if writer.queued_bytes() < queued => {}
+                Err(_) => return Err(SessionError::Timeout(STALL_TIMEOUT)),
             }
-            Ok(Err(WriteError::Stopped)) => return Ok(()),
-            Err(_) => return Err(SessionError::Timeout(STALL_TIMEOUT)),
         }
     }
 }
