@@ -120,6 +120,23 @@ impl Uplinks {
         self.uplinks.iter().enumerate().map(report).collect()
     }
 
+    /// Tests the uplink on `interface` now, with the peers of recent connections.
+    ///
+    /// # Errors
+    /// Why it does not work.
+    pub async fn test(&self, interface: &str) -> Result<Duration, &'static str> {
+        routes::index_of(interface).ok_or("there is no such interface")?;
+        let targets = Vec::from_iter(self.targets.lock().iter().copied());
+        if targets.is_empty() {
+            return Err("the members are not reached by a default route of any uplink");
+        }
+        match probe::measure(interface, &targets, RTT_GUESS).await {
+            Some((UplinkHealth::Up, rtt)) => Ok(rtt),
+            Some(_) => Err("it loses many packets"),
+            None => Err("no member answers through it"),
+        }
+    }
+
     /// Whether transfers that can wait must do so, because no active uplink is meant for them.
     pub fn defers_bulk(&'static self) -> bool {
         let has_flat_rate = self.uplinks.iter().any(|it| !it.config.metered);

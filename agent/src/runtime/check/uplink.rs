@@ -7,6 +7,7 @@ use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::wire::local::{LocalRequest, LocalResponse};
 use novacron_protocol::{DialAddress, UtcTime};
 use novacron_transport::probe::{ProbeTrust, ProbedPath, probe};
+use novacron_transport::uplinks::Uplinks;
 use novacron_transport::{ConnectError, Identity, PacketTransport};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -37,9 +38,23 @@ pub async fn uplink(config: &Config, token: Option<JoinToken>) -> Vec<HostFindin
             return vec![HostFinding::recommend("uplink", Err::<&str, _>(error), "use --token")];
         }
     };
-    let paths = join_all(members.iter().map(|member| Box::pin(probe(member, &trust)))).await;
+    Uplinks::install(&config.uplinks);
+    let probe_all = || join_all(members.iter().map(|member| Box::pin(probe(member, &trust))));
+    let (mut paths, mut findings) = (probe_all().await, Vec::new());
+    if let Some(uplinks) = Uplinks::get() {
+        for interface in config.uplinks.iter().map(|it| it.interface.as_str()) {
+            let result =
+                uplinks.test(interface).await.map_err(|error| format!("{interface}: {error}"));
+            let result = result.map(|rtt| format!("{interface} works, with an RTT of {rtt:.0?}"));
+            let hint = "check its cable or modem, its default route, and that `rp_filter` is not 1";
+            findings.push(HostFinding::recommend("uplink", result, hint));
+        }
+        // The first attempt began before it was known which uplink works.
+        if paths.iter().all(Result::is_err) {
+            paths = probe_all().await;
+        }
+    }
     let reaches_any = paths.iter().any(Result::is_ok);
-    let mut findings = Vec::new();
     for (member, path) in members.iter().zip(&paths) {
         findings.push(reachability(member, path, reaches_any));
     }
