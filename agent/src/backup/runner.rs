@@ -330,9 +330,10 @@ impl BackupRunner {
         };
         // The rest of the disks is assumed to hold as much new data as the part that is done.
         let remaining = Box::new(move |moved: ByteCount| {
-            let (done, stored) = (progress.done_bytes(), u128::from(moved.0));
+            let (done, packed) = (progress.done_bytes(), progress.packed_bytes());
             let left = u128::from(progress.total_bytes().saturating_sub(done));
-            (stored * left).checked_div(done.into())?.try_into().ok().map(ByteCount)
+            let unread = (u128::from(packed) * left).checked_div(done.into())?.try_into().ok()?;
+            Some(ByteCount(unread) + ByteCount(packed).saturating_sub(moved))
         });
         let spec = TransferSpec::new(
             TransferClass::Backup,

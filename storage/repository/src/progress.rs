@@ -11,6 +11,7 @@ pub struct Progress {
     total: AtomicU64,
     done: AtomicU64,
     read: AtomicU64,
+    packed: AtomicU64,
     stored: AtomicU64,
     cancelled: AtomicBool,
 }
@@ -29,6 +30,11 @@ impl Progress {
     /// Bytes read from the disks by a backup, or from packs by a restore or verification.
     pub fn read_bytes(&self) -> u64 {
         self.read.load(Relaxed)
+    }
+
+    /// Bytes that a backup has put into packs, including those that wait for their upload.
+    pub fn packed_bytes(&self) -> u64 {
+        self.packed.load(Relaxed)
     }
 
     /// Bytes of packs written to the store.
@@ -60,6 +66,10 @@ impl Progress {
 
     pub(crate) fn add_read(&self, bytes: u64) {
         self.read.fetch_add(bytes, Relaxed);
+    }
+
+    pub(crate) fn add_packed(&self, bytes: u64) {
+        self.packed.fetch_add(bytes, Relaxed);
     }
 
     pub(crate) fn add_stored(&self, bytes: u64) {

@@ -107,6 +107,7 @@ impl<'a> Packer<'a> {
         let blob = BlobRef { id, location: BlobLocation { pack: open.id, offset, length } };
         open.bytes.extend_from_slice(sealed);
         open.table.push((id, length));
+        self.progress.add_packed(length.into());
         self.remember(&blob);
         if open.bytes.len() >= pack_bytes || open.table.len() == MAX_PACK_BLOBS {
             self.flush(open)?;
