@@ -29,7 +29,6 @@ use self::throttle::RateLimiter;
 const ORDER_LIFETIME: Duration = Duration::from_secs(10);
 /// A transfer leaves the queue after this long without a byte, such as a restore that waits for a boot.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
-const QUOTA_POLL: Duration = Duration::from_secs(1);
 
 /// Estimates the remaining bytes of a transfer from those that it has moved.
 pub(crate) type RemainingBytes = Box<dyn Fn(ByteCount) -> Option<ByteCount> + Send + Sync>;
@@ -81,6 +80,8 @@ struct ActiveTransfer {
     /// `moved` at the last measurement.
     measured: ByteCount,
     rate: Bitrate,
+    /// The mean of the last few rates, because chunks and packs can take seconds each.
+    mean_rate: Option<Bitrate>,
     order: Option<TransferOrder>,
     /// The part of the site's cap, for a direct session.
     cap: Option<Bitrate>,
@@ -149,6 +150,7 @@ impl Transfers {
             moved_at: None,
             measured: ByteCount::ZERO,
             rate: Bitrate::ZERO,
+            mean_rate: None,
             order: None,
             peer_limit: None,
             limit_tx: watch::Sender::default(),
@@ -164,11 +166,9 @@ impl Transfers {
         self.0.lock().is_quota_spent
     }
 
-    /// Waits while the quota is spent, or only an uplink that is not for large transfers works.
-    pub(crate) async fn wait_for_uplink(&self) {
-        while self.is_quota_spent() || Uplinks::get().is_some_and(Uplinks::defers_bulk) {
-            tokio::time::sleep(QUOTA_POLL).await;
-        }
+    /// Whether the quota is spent, or only an uplink that is not for large transfers works.
+    pub(crate) fn defers_downloads(&self) -> bool {
+        self.is_quota_spent() || Uplinks::get().is_some_and(Uplinks::defers_bulk)
     }
 
     /// While the quota is spent, ends the transfers between hosts. At the minimal rate they would still
@@ -207,7 +207,11 @@ impl Transfers {
             if transfer.moved_at.is_some_and(|at| now < at + IDLE_AFTER) {
                 let TransferSpec { class, direction, vm, due, ref remaining } = transfer.spec;
                 let due_in = due.map(|due| Millis::from(due.saturating_sub(now)));
-                let (remaining, rate) = (remaining(transfer.moved), transfer.rate);
+                let (remaining, latest) = (remaining(transfer.moved), transfer.rate);
+                let rate = transfer
+                    .mean_rate
+                    .map_or(latest, |mean| Bitrate(mean.0 / 4 * 3 + latest.0 / 4));
+                transfer.mean_rate = Some(rate);
                 reports.push(TransferReport { id, class, direction, vm, remaining, due_in, rate });
             }
         }
@@ -224,8 +228,9 @@ impl Transfers {
         for (id, transfer) in &mut register.active {
             let order = orders.iter().find(|order| order.id == *id).copied();
             if order.is_some_and(|it| it.is_late) && !transfer.is_late() {
-                let (class, vm) = (transfer.spec.class, transfer.spec.vm);
-                tracing::warn!(%class, ?vm, "the uplink is too slow for this transfer to meet its deadline");
+                let (class, vm) =
+                    (transfer.spec.class, transfer.spec.vm.map(tracing::field::display));
+                tracing::warn!(%class, vm, "the uplink is too slow for this transfer to meet its deadline");
             }
             transfer.order = order;
             transfer.enforce();
@@ -342,10 +347,9 @@ impl Transfer {
         self.with(|it| it.limiter.reserve(clock::since_boot(), bytes))
     }
 
-    /// Counts `bytes`, and waits as long as they take at the transfer's limit, or the uplink is not to be used.
+    /// Counts `bytes`, and waits as long as they take at the transfer's limit. Returns early once downloads are deferred.
     pub(crate) async fn pace(&self, mut bytes: ByteCount) {
-        self.all.wait_for_uplink().await;
-        while bytes > ByteCount::ZERO {
+        while bytes > ByteCount::ZERO && !self.all.defers_downloads() {
             let wait = self.reserve(&mut bytes);
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;

@@ -19,7 +19,7 @@ use novacron_protocol::{DialAddress, MemberId};
 use novacron_transport_core::link::{LinkAction, LinkPriority, OutageBackoff, ReconnectingLink};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::close::CloseReason;
 use crate::driver::DialPurpose;
@@ -149,6 +149,11 @@ type SessionSlot = Arc<Mutex<Option<Session>>>;
 const STALE_DIAL_AGE: Duration = Duration::from_secs(1);
 /// Time by which a heartbeat may be late without causing a ping.
 const KEEP_ALIVE_MARGIN: Duration = Duration::from_millis(1_500);
+/// Time for which [`Links::reach_followers`] waits for the sessions, and keeps them.
+const FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(5);
+const FOLLOWERS_KEPT_FOR: Duration = Duration::from_secs(600);
+/// Interval at which a metered host checks whether a session that it no longer needs has become idle.
+const DRAIN_POLL: Duration = Duration::from_secs(1);
 /// Capacity of the [`LinkEvent`] queue. The per-member connection tasks wait while it is full.
 const EVENTS_MAX: usize = 64;
 
@@ -180,6 +185,23 @@ impl Links {
     pub fn connect_all(&self) -> AllMembersGuard {
         self.facts_tx.send_modify(|facts| facts.holders += 1);
         AllMembersGuard(self.facts_tx.clone())
+    }
+
+    /// Makes a metered host connect to the followers for a while, because the leader has failed a request
+    /// that they may serve. Returns whether the request is worth repeating.
+    pub async fn reach_followers(&self) -> bool {
+        if !self.is_metered() || self.facts_tx.borrow().holders > 0 {
+            return false;
+        }
+        let (guard, members, mut facts_rx) =
+            (self.connect_all(), self.members().len(), self.facts_tx.subscribe());
+        tokio::spawn(async move {
+            sleep(FOLLOWERS_KEPT_FOR).await;
+            drop(guard);
+        });
+        let _ =
+            timeout(FOLLOWERS_TIMEOUT, facts_rx.wait_for(|facts| facts.up.len() >= members)).await;
+        self.sessions().len() > 1
     }
 
     /// Replaces the member set: connects to new members, disconnects from removed ones and
@@ -244,6 +266,7 @@ impl Links {
             facts_tx: self.facts_tx.clone(),
             facts_rx: self.facts_tx.subscribe(),
             is_spare: false,
+            is_draining: false,
         };
         tokio::spawn(driver.run());
         LinkHandle { wanted_tx, session }
@@ -277,6 +300,8 @@ struct LinkTask {
     facts_rx: watch::Receiver<LinkFacts>,
     /// See [`LinkFacts::is_spare`].
     is_spare: bool,
+    /// Whether the session is kept only for its open channels, such as a console.
+    is_draining: bool,
 }
 
 impl LinkTask {
@@ -300,6 +325,7 @@ impl LinkTask {
                 result = or_pending(self.dial.as_mut()) => self.finish_dial(result).await,
                 error = or_pending(closed) => self.handle_lost(error).await,
                 _ = self.came_up_rx.changed() => self.handle_other_link_up().await,
+                () = sleep(DRAIN_POLL), if self.is_draining => self.update_wanted(),
                 () = or_pending(timeout) => self.link.handle_timeout(self.started.elapsed()),
             }
         }
@@ -343,7 +369,8 @@ impl LinkTask {
     fn update_wanted(&mut self) {
         let facts = self.facts_rx.borrow();
         let is_saved = self.is_spare && facts.pacing.is_metered && facts.holders == 0;
-        match self.addr.is_some() && !is_saved {
+        self.is_draining = is_saved && self.peek().is_some_and(|session| session.has_channels());
+        match self.addr.is_some() && (!is_saved || self.is_draining) {
             true => self.link.handle_wanted(),
             false => self.link.handle_unwanted(),
         }

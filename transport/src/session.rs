@@ -210,6 +210,11 @@ impl Session {
         self.shared.connection.quic.set_keep_alive(interval);
     }
 
+    /// Whether this side may still write to a call or a channel, other than one for telemetry.
+    pub(crate) fn has_channels(&self) -> bool {
+        self.shared.connection.quic.has_channels()
+    }
+
     /// Sends a ping now, so that the session ends if the peer is gone.
     pub fn ping(&self) {
         self.shared.connection.quic.ping();

@@ -42,8 +42,26 @@ impl RepositoryLink {
         self.links.get_or_init(|| Arc::downgrade(links));
     }
 
-    /// Asks the connected members in turn, until one can use the repository.
+    /// Like [`Self::call_connected`], but a metered host also tries the followers.
     fn call(
+        &self,
+        request: &CallRequest,
+        body: PacedBody<'_>,
+    ) -> Result<(CallResponse, Vec<u8>), StoreError> {
+        let reach_followers = || {
+            let links = self.links.get().and_then(Weak::upgrade);
+            links.is_some_and(|links| self.runtime.block_on(links.reach_followers()))
+        };
+        match self.call_connected(request, body) {
+            Err(StoreError::Unavailable(_) | StoreError::Other(_)) if reach_followers() => {
+                self.call_connected(request, body)
+            }
+            result => result,
+        }
+    }
+
+    /// Asks the connected members in turn, until one can use the repository.
+    fn call_connected(
         &self,
         request: &CallRequest,
         body: PacedBody<'_>,

@@ -283,9 +283,21 @@ pub struct MemberBlobs {
 }
 
 impl MemberBlobs {
+    /// Like [`Self::try_connected`], but a metered host also tries the followers.
+    async fn try_members<T, F>(&self, fetch: impl Fn(Session) -> F) -> StorageResult<T>
+    where
+        F: Future<Output = Result<T, String>>,
+    {
+        match self.try_connected(&fetch).await {
+            Err(error) if !self.links.reach_followers().await => Err(error),
+            Err(_) => self.try_connected(&fetch).await,
+            fetched => fetched,
+        }
+    }
+
     /// Calls `fetch` for one connected control-plane member after another, until a call succeeds.
     /// The member to try first is chosen round-robin.
-    async fn try_members<T, F>(&self, fetch: impl Fn(Session) -> F) -> StorageResult<T>
+    async fn try_connected<T, F>(&self, fetch: impl Fn(Session) -> F) -> StorageResult<T>
     where
         F: Future<Output = Result<T, String>>,
     {
@@ -314,13 +326,15 @@ impl BlobSource for MemberBlobs {
         Some(self.transfers.begin(spec.of_size(size)))
     }
 
+    fn is_deferred(&self) -> bool {
+        self.transfers.defers_downloads()
+    }
+
     async fn fetch(&self, digest: Digest, max: usize) -> StorageResult<Bytes> {
         self.try_members(|session| async move { fetch(&session, digest, max).await }).await
     }
 
     async fn fetch_delta(&self, chunk: ImageChunk, base: Bytes) -> StorageResult<FetchedChunk> {
-        // The size of a delta is not reported, so it cannot be slowed down like a whole chunk.
-        self.transfers.wait_for_uplink().await;
         self.try_members(|session| fetch_delta(session, chunk, base.clone())).await
     }
 

@@ -15,6 +15,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use delta_base::DeltaBase;
@@ -31,16 +32,26 @@ use parking_lot::Mutex;
 use site::DownloadProgress;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
 use crate::disk::{StorageError, StorageResult};
 use crate::transfers::Transfer;
 use crate::{blocking, files};
+
+/// Intervals at which a download that waits for the uplink checks it, and asks the site's hosts instead.
+const UPLINK_POLL: Duration = Duration::from_secs(1);
+const ASK_PEERS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A source of image blobs, normally the control-plane members.
 pub trait BlobSource: Send + Sync {
     /// Announces a download of at most `size`, if it crosses the uplink.
     fn begin_transfer(&self, _size: ByteCount) -> Option<Transfer> {
         None
+    }
+
+    /// Whether large downloads must wait for the uplink.
+    fn is_deferred(&self) -> bool {
+        false
     }
 
     /// Fetches the zstd-compressed blob whose content has `digest`, accepting at most `max` bytes.
@@ -231,8 +242,35 @@ impl ImageStore {
             PartialDownload::open(&partial, &chunks, progress, download_guard)
         })
         .await?;
-        in_progress =
-            site::copy_from_peers(in_progress, wanted, source.site_peers(image).await).await?;
+        loop {
+            in_progress =
+                site::copy_from_peers(in_progress, wanted, source.site_peers(image).await).await?;
+            if !source.is_deferred() {
+                in_progress = self.fetch_rest(in_progress, wanted, source).await?;
+            }
+            if in_progress.progress.chunks_done() == wanted.chunks.len() {
+                break;
+            }
+            // Another host of the site may have a working uplink. It must not wait for this one.
+            tracing::info!(%image, "the download waits for the data budget or for an unmetered uplink");
+            in_progress.progress.set_held(true);
+            let ask_again = Instant::now() + ASK_PEERS_INTERVAL;
+            while source.is_deferred() && Instant::now() < ask_again {
+                sleep(UPLINK_POLL).await;
+            }
+            in_progress.progress.set_held(false);
+        }
+        let (file, path) = (wanted.file.clone(), self.path(wanted.file.digest));
+        blocking::run(move || in_progress.finish(&file, &path)).await
+    }
+
+    /// Appends the missing chunks from the members. Stops early if downloads are deferred.
+    async fn fetch_rest(
+        &self,
+        mut in_progress: PartialDownload,
+        wanted: &ManifestFile,
+        source: &impl BlobSource,
+    ) -> StorageResult<PartialDownload> {
         let (dir, like) = (self.dir.clone(), wanted.clone());
         let delta_base =
             blocking::run(move || DeltaBase::closest(&dir, &like).map_err(disk)).await?;
@@ -246,7 +284,9 @@ impl ImageStore {
             async move { (chunk, fetch_chunk(index, chunk, delta_base, source).await) }
         });
         let mut fetched = futures_util::stream::iter(fetches).buffered(CHUNKS_AHEAD);
-        while let Some((chunk, blob)) = fetched.next().await {
+        while !source.is_deferred()
+            && let Some((chunk, blob)) = fetched.next().await
+        {
             let blob = blob?;
             // The size of a delta is not known here, so it counts as other traffic.
             if let (Some(transfer), FetchedChunk::Stored(bytes)) = (&transfer, &blob) {
@@ -254,8 +294,7 @@ impl ImageStore {
             }
             in_progress = blocking::run(move || in_progress.append(chunk, blob)).await?;
         }
-        let (file, path) = (wanted.file.clone(), self.path(wanted.file.digest));
-        blocking::run(move || in_progress.finish(&file, &path)).await
+        Ok(in_progress)
     }
 }
 

@@ -96,6 +96,13 @@ impl SendQueues {
         self.streams.get(&id).map(|queue| queue.class)
     }
 
+    /// Whether a bidirectional stream is open. That of telemetry does not count, because it always is.
+    pub(super) fn has_channels(&self) -> bool {
+        self.streams
+            .iter()
+            .any(|(id, queue)| id.dir() == quinn::Dir::Bi && queue.class != TrafficClass::Telemetry)
+    }
+
     /// Queues `chunk`, unless the stream's queue is full.
     pub(super) fn offer(&mut self, id: StreamId, chunk: &Bytes, writer: &Waker) -> OfferOutcome {
         let Some(queue) = self.streams.get_mut(&id).filter(|queue| queue.end == SendPhase::Open)

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use novacron_protocol::MemberId;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::ReconnectWindow;
+use novacron_protocol::wire::call::CallResponse;
 use novacron_transport::{
     CloseReason, Endpoint, EndpointOptions, IdentityStore, LinkEvent, Links, ReconnectPacing,
     Session, SessionError,
@@ -11,7 +13,7 @@ use novacron_transport::{
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, accept_session, endpoint, endpoint_of, soon};
+use crate::cluster::{Cluster, accept_session, any_request, endpoint, endpoint_of, soon, until};
 use crate::raw::RawClient;
 
 /// Waits for the next session to come up, skipping failed attempts.
@@ -224,4 +226,34 @@ mod long {
         }
         assert_eq!(tokio::join!(is_admitted(2, false), is_admitted(3, true)), (false, true));
     }
+}
+
+#[tokio::test]
+async fn metered_host_keeps_a_follower_for_an_open_channel_and_returns_to_it_on_request() {
+    let cluster = Cluster::new();
+    let members = [1, 2].map(|number| endpoint(cluster.member(number)));
+    let (links, mut events) = Links::new(endpoint(cluster.host(1)));
+    links.set_members(&[0, 1].map(|at| (MemberId(at as u64 + 1), members[at].local_addr().into())));
+    let (_leader, follower) =
+        tokio::join!(accept_session(&members[0]), accept_session(&members[1]));
+    until(|| links.sessions().len() == 2).await;
+    let (own, request) = (links.session(MemberId(2)).unwrap(), any_request());
+    let accept =
+        async { follower.accept_call().await.unwrap().open_channel(&CallResponse::Done).await };
+    let console = tokio::join!(own.open_channel(TrafficClass::Console, &request), accept);
+
+    links.set_pacing(ReconnectPacing {
+        leader: Some(MemberId(1)),
+        is_metered: true,
+        ..ReconnectPacing::default()
+    });
+    // This is longer than the interval at which the host checks a spare session.
+    tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+    assert_eq!(own.ended(), None);
+    drop(console);
+    while !matches!(soon(events.recv()).await, Some(LinkEvent::Down(MemberId(2), _))) {}
+
+    let (is_reached, _follower) =
+        tokio::join!(links.reach_followers(), accept_session(&members[1]));
+    assert!(is_reached && links.session(MemberId(2)).is_some());
 }

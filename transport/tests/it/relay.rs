@@ -52,7 +52,8 @@ async fn member_cannot_read_what_it_relays() {
     // As with two sites of the same subnet, another host answers at the destination's address.
     let (links, stranger) = (Arc::new(links), endpoint(cluster.host(3)));
     let connect = links.connect_host(host_id(2), stranger.local_addr(), CLASS);
-    let (source, accepted, ()) = soon(async { tokio::join!(connect, accept, relay) }).await;
+    let (source, accepted, ()) =
+        soon(Box::pin(async { tokio::join!(connect, accept, relay) })).await;
 
     let (source, message) = (source.unwrap(), MARKER.repeat(10_000));
     source.send(CLASS, &message).await.unwrap();

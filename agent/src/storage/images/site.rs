@@ -34,19 +34,27 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(300);
 /// A fast zstd level, because hosts of one site share a fast network.
 const ZSTD_LEVEL: i32 = -1;
 
-/// The ticket and the number of stored chunks of each file that this host is downloading.
+/// The ticket and the progress of each file that this host is downloading.
 #[derive(Debug, Default)]
-pub(super) struct ActiveDownloads(Mutex<HashMap<Digest, (u128, watch::Receiver<usize>)>>);
+pub(super) struct ActiveDownloads(Mutex<HashMap<Digest, (u128, watch::Receiver<DownloadState>)>>);
+
+#[derive(Debug, Default)]
+struct DownloadState {
+    chunks: usize,
+    /// Whether the download waits for the uplink.
+    is_held: bool,
+}
 
 /// Publishes the progress of one download. Dropping it releases the hosts that wait for it.
 pub(super) struct DownloadProgress {
     ticket: u128,
-    chunks_tx: watch::Sender<usize>,
+    chunks_tx: watch::Sender<DownloadState>,
 }
 
 impl ActiveDownloads {
     pub(super) fn register(&self, file: Digest) -> DownloadProgress {
-        let (ticket, (chunks_tx, chunks_rx)) = (Uuid::now_v7().as_u128(), watch::channel(0));
+        let (ticket, (chunks_tx, chunks_rx)) =
+            (Uuid::now_v7().as_u128(), watch::channel(DownloadState::default()));
         let mut downloads = self.0.lock();
         downloads.retain(|_, (_, chunks_rx)| chunks_rx.has_changed().is_ok());
         downloads.insert(file, (ticket, chunks_rx));
@@ -54,22 +62,26 @@ impl ActiveDownloads {
     }
 
     /// Returns whether a download of `file` has stored chunk `index`. Waits for the chunk if that
-    /// download is older than `ticket`.
+    /// download is older than `ticket`, and is not held.
     async fn has_chunk(&self, file: Digest, index: usize, ticket: u128) -> bool {
         let download = self.0.lock().get(&file).cloned();
         let Some((own, mut chunks_rx)) = download else { return false };
-        let done = chunks_rx.wait_for(|done| *done > index || own >= ticket).await;
-        done.is_ok_and(|done| *done > index)
+        let done = chunks_rx.wait_for(|it| it.chunks > index || it.is_held || own >= ticket).await;
+        done.is_ok_and(|it| it.chunks > index)
     }
 }
 
 impl DownloadProgress {
     pub(super) fn chunks_done(&self) -> usize {
-        *self.chunks_tx.borrow()
+        self.chunks_tx.borrow().chunks
     }
 
     pub(super) fn advance(&self) {
-        self.chunks_tx.send_modify(|done| *done += 1);
+        self.chunks_tx.send_modify(|state| state.chunks += 1);
+    }
+
+    pub(super) fn set_held(&self, is_held: bool) {
+        self.chunks_tx.send_modify(|state| state.is_held = is_held);
     }
 }
 
@@ -177,6 +189,9 @@ mod tests {
         assert_eq!((ask(0, earlier), ask(0, later)), (Some(false), None));
         progress.advance();
         assert_eq!((ask(0, earlier), ask(0, later), ask(1, later)), (Some(true), Some(true), None));
+        progress.set_held(true);
+        assert_eq!((ask(0, later), ask(1, later)), (Some(true), Some(false)));
+        progress.set_held(false);
         drop(progress);
         assert_eq!(ask(1, later), Some(false));
     }

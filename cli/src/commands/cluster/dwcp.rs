@@ -32,7 +32,7 @@ pub(crate) fn run(invocation: &Invocation, command: DwcpCommand) -> CliResult {
                 response.view.sessions.iter().position(|session| matches_peer(session, &peer));
             let position = position.ok_or_else(|| {
                 CliError::new(format!("this member has no session with {peer}"))
-                    .hint("list the sessions with `novacron dwcp status`")
+                    .hint("list the sessions with `novacron dwcp status`; a host of a metered site has one only with the leader")
             })?;
             let session = &response.view.sessions[position];
             let value = &response.value["sessions"][position];

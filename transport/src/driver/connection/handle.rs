@@ -188,6 +188,10 @@ impl QuicConnection {
         self.shared().with(|state| state.keep_alive.timeout = Some(timeout));
     }
 
+    pub(crate) fn has_channels(&self) -> bool {
+        self.shared().lock().outgoing.has_channels()
+    }
+
     pub(crate) fn ping(&self) {
         self.shared().with(|state| state.quic.ping());
     }
