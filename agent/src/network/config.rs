@@ -16,6 +16,9 @@ pub struct NetworkConfig {
     /// The ports of the host's VMs, including stopped and incoming ones.
     pub ports: Vec<LocalPort>,
     pub firewall: DesiredFirewall,
+    /// See [`DesiredSet::revoked_hosts`].
+    #[serde(default)]
+    pub revoked_hosts: Vec<Name>,
 }
 
 /// A port of a VM on this host.
@@ -37,6 +40,7 @@ impl NetworkConfig {
             networks: set.networks.clone(),
             ports: ports.collect(),
             firewall: set.firewall.clone(),
+            revoked_hosts: set.revoked_hosts.clone(),
         }
     }
 

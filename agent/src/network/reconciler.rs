@@ -125,7 +125,11 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
             let is_listed = config.networks.iter().any(|it| it.id == old.id);
             if !is_listed && config.ports_on(old).next().is_some() {
                 config.networks.retain(|it| it.number != old.number);
-                config.networks.push(old.clone());
+                let mut kept = old.clone();
+                if let Some(tunnel) = &mut kept.tunnel {
+                    tunnel.peers.retain(|peer| !config.revoked_hosts.contains(&peer.host));
+                }
+                config.networks.push(kept);
             }
         }
         if config == self.desired {
@@ -278,8 +282,13 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
 
 #[cfg(test)]
 mod tests {
+    use novacron_protocol::network::NetworkPort;
+    use novacron_protocol::network::wireguard::{DesiredTunnel, TunnelPeer, WireGuardKey};
+
     use super::*;
     use crate::network::command::NetworkError;
+    use crate::network::config::LocalPort;
+    use crate::testing::vm_id;
 
     /// Records the VLANs that are set up. VLAN 99 does not fit the host.
     #[derive(Default)]
@@ -337,6 +346,45 @@ mod tests {
         host.set_desired(config(desired));
         host.begin_trial(|| START);
         host
+    }
+
+    #[test]
+    fn revoked_host_leaves_the_tunnel_of_a_network_that_a_restore_forgot() {
+        let peer = |name: &str| TunnelPeer {
+            host: name.parse().unwrap(),
+            key: WireGuardKey([1; 32]),
+            endpoint: None,
+            keep_alive: false,
+            addresses: Vec::new(),
+        };
+        let mut saved = config(&[10]);
+        saved.networks[0].tunnel =
+            Some(DesiredTunnel { port: 1, address: None, peers: vec![peer("h2"), peer("h3")] });
+        let name = saved.networks[0].name.clone();
+        let port = NetworkPort {
+            slot: 0,
+            network: id(1),
+            network_name: name.clone(),
+            number: 1,
+            mtu: 1500,
+            mac: "52:54:00:00:00:01".parse().unwrap(),
+            addresses: Vec::new(),
+            static_config: None,
+        };
+        saved.ports.push(LocalPort {
+            vm: vm_id(1),
+            project: name.clone(),
+            name,
+            allow_spoofing: false,
+            port,
+        });
+        let mut host = NetworkReconciler::start(START, RecordingBackend::default(), saved.clone());
+        let revoked_hosts = vec![peer("h2").host];
+        host.set_desired(NetworkConfig { networks: Vec::new(), revoked_hosts, ..saved });
+        assert_eq!(
+            host.confirmed_config().networks[0].tunnel.as_ref().unwrap().peers,
+            [peer("h3")]
+        );
     }
 
     #[test]

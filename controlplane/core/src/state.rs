@@ -534,6 +534,7 @@ impl State {
             cloud: self.desired_cloud(host),
             schedules: self.desired_schedules(host.meta.id),
             networks: self.desired_networks(host),
+            revoked_hosts: self.revoked_hosts_for(host.meta.id),
             firewall: self.desired_firewall(host.meta.id),
             backups: self.desired_backups(host.meta.id),
             repositories: self

@@ -195,6 +195,9 @@ pub struct DesiredSet {
     /// The CAs of the other clusters with whose hosts this host exchanges a VM or a replica.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub foreign_clusters: BTreeMap<ClusterId, TrustBundle>,
+    /// The revoked hosts, if this host uses a network that a restored control plane does not know.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoked_hosts: Vec<Name>,
     /// Set once an operator has given the host credentials for a cloud.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cloud: Option<Box<DesiredCloud>>,

@@ -398,6 +398,9 @@ impl Transaction<'_> {
         }
         let Some(host) = self.resources.hosts.remove(id) else { return };
         self.changed.push(ResourceId::Host(id));
+        if host.is_revoked() {
+            self.resend_revoked_hosts();
+        }
         let name = &host.meta.name;
         self.revoke(Peer::Host(id));
         self.rejoined.remove(&id);

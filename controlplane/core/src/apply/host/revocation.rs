@@ -48,5 +48,12 @@ impl Transaction<'_> {
 
     fn resend_to_partners(&mut self, id: HostId) {
         self.resend_desired(BTreeSet::from_iter(self.partners_of(id)));
+        self.resend_revoked_hosts();
+    }
+
+    /// Call this when the set of revoked hosts changes.
+    pub(crate) fn resend_revoked_hosts(&mut self) {
+        let hosts = self.hosts().map(|host| host.meta.id);
+        self.resend_desired(Vec::from_iter(hosts.filter(|id| self.uses_unknown_network(*id))));
     }
 }

@@ -9,7 +9,7 @@ use novacron_protocol::network::{
     DesiredForward, DesiredNetwork, NetworkHealth, NetworkPort, PortForward, RemotePort,
 };
 use novacron_protocol::site::SITE_LABEL;
-use novacron_protocol::{ByteCount, HostId, ObjectId, VmId};
+use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
 use uuid::Uuid;
 
 use crate::resources::host::Host;
@@ -48,6 +48,19 @@ impl State {
             VmKey::NetworkHost(_, host) => Some(*host),
             _ => None,
         })
+    }
+
+    /// Whether a VM of `host` is on a network that is newer than the backup which the cluster was restored from.
+    pub(crate) fn uses_unknown_network(&self, host: HostId) -> bool {
+        let [first, last] = ID_BOUNDS.map(|id| VmKey::HostNetwork(host, ObjectId::from_uuid(id)));
+        let mut keys = self.resources.vms.keys_in(first..=last);
+        keys.any(|key| matches!(key, VmKey::HostNetwork(_, id) if self.network(*id).is_none()))
+    }
+
+    /// The hosts that `host` must remove by itself from the tunnels of such networks.
+    pub(crate) fn revoked_hosts_for(&self, host: HostId) -> Vec<Name> {
+        let hosts = self.uses_unknown_network(host).then(|| self.hosts()).into_iter().flatten();
+        hosts.filter(|it| it.is_revoked()).map(|it| it.meta.name.clone()).collect()
     }
 
     /// The networks on which the VMs of `host` have ports, in id order.
