@@ -15,6 +15,8 @@ use crate::peers::PeerSessions;
 
 /// Limits the forwarded calls to half of a session's streams, which leaves the rest for proposals.
 static FORWARDS: Semaphore = Semaphore::const_new(128);
+/// Consoles and forwarded ports stay open for long, and must leave room for the other calls.
+static FORWARDED_CONSOLES: Semaphore = Semaphore::const_new(96);
 
 /// Serves [`CallRequest::Forward`].
 pub(super) async fn forward(
@@ -23,13 +25,16 @@ pub(super) async fn forward(
     host: HostId,
     request: &[u8],
 ) -> Result<(), SessionError> {
-    let Ok(_permit) = FORWARDS.try_acquire() else {
+    let request = match codec::decode(request, FRAME_BYTES_MAX) {
+        Ok(request) => request,
+        Err(error) => return reject(call, error.to_string()).await,
+    };
+    let is_console = matches!(request, CallRequest::Console { .. });
+    let console = is_console.then(|| FORWARDED_CONSOLES.try_acquire()).transpose();
+    let (Ok(_permit), Ok(_console)) = (FORWARDS.try_acquire(), console) else {
         return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
     };
-    match codec::decode(request, FRAME_BYTES_MAX) {
-        Ok(request) => pass_on(peers, call, host, &request).await,
-        Err(error) => reject(call, error.to_string()).await,
-    }
+    pass_on(peers, call, host, &request).await
 }
 
 pub(super) fn is_within_site(state: &State, from: HostId, to: HostId) -> bool {
