@@ -103,6 +103,12 @@ impl ProxySettings {
 }
 
 fn parse(url: &str) -> Result<Proxy, ProxyUrlError> {
+    // ureq reads a password with `/` or `#` as the end of the host, and takes an invalid port for port 80.
+    let authority = url.split_once("://").map_or(url, |it| it.1).trim_end_matches('/');
+    let port = authority.rsplit(['@', ']']).next().and_then(|host| host.split_once(':'));
+    if authority.contains(['/', '?', '#']) || port.is_some_and(|it| it.1.parse::<u16>().is_err()) {
+        return Err(ProxyUrlError);
+    }
     Proxy::new(url).ok().filter(|it| it.protocol() == ProxyProtocol::Http).ok_or(ProxyUrlError)
 }
 
@@ -184,6 +190,16 @@ mod tests {
         }
         for host in ["myshop.example", "example", "11.0.0.1", "[2001:db8::2]"] {
             assert!(settings.proxy_for(host, true).is_some(), "{host}");
+        }
+    }
+
+    #[test]
+    fn url_that_would_name_another_proxy_is_refused() {
+        for url in ["http://a:3128/", "http://u:p%40ss@a:3128", "http://[::1]:3128", "a"] {
+            assert!(parse(url).is_ok(), "{url}");
+        }
+        for url in ["http://a:99999", "http://u:se#ret@a:3128", "http://u:se/ret@a:3128"] {
+            assert!(parse(url).is_err(), "{url}");
         }
     }
 
