@@ -3,6 +3,7 @@
 use novacron_api::network::{NetworkView, ProjectNetwork, VmPorts};
 use novacron_protocol::network::PortForward;
 use novacron_protocol::network::status::NetworkStatus;
+use novacron_protocol::network::wireguard::OverlayEncryption;
 
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table};
@@ -40,6 +41,7 @@ pub(super) fn show(invocation: &Invocation, network: &NetworkView) -> String {
         .push("number", Cell::new(status.number))
         .push("NAT", Cell::new(if spec.link.has_nat() { "yes" } else { "no" }))
         .push("MTU", Cell::new(spec.effective_mtu()))
+        .push("encryption", Cell::or_dash(spec.encryption.as_ref().map(encryption)))
         .push("projects", joined(&spec.projects, "all"))
         .push("host labels", Cell::or_dash(Some(&spec.host_selector)))
         .push("hosts", hosts(status))
@@ -98,4 +100,9 @@ fn hosts(status: &NetworkStatus) -> Cell {
 fn joined(items: impl IntoIterator<Item: ToString>, when_empty: &str) -> Cell {
     let text = Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ");
     Cell::new(if text.is_empty() { when_empty } else { &text })
+}
+
+fn encryption(spec: &OverlayEncryption) -> String {
+    let hubs = spec.hubs.iter().map(|hub| format!(", hub {}={}", hub.host, hub.address));
+    format!("WireGuard on UDP port {}{}", spec.port, String::from_iter(hubs))
 }

@@ -45,7 +45,10 @@ pub(crate) struct PortForwardArgs {
 fn parse_ports(text: &str) -> Result<(u16, NonZeroU16), &'static str> {
     let (local, remote) = text.split_once(':').unwrap_or((text, text));
     let local = if local.is_empty() { Ok(0) } else { local.parse() };
-    local.ok().zip(remote.parse().ok()).ok_or("a port is a number from 1 to 65535")
+    local
+        .ok()
+        .zip(remote.parse().ok())
+        .ok_or("expected [LOCAL:]PORT, with ports from 1 to 65535 and no address")
 }
 
 pub(super) fn forward(invocation: &Invocation, args: &PortForwardArgs) -> CliResult {
