@@ -28,6 +28,8 @@ pub struct SiteUplinkView {
     /// Bytes in both directions by class of transfer. `other` is telemetry, commands, consoles and the
     /// packet headers of transfers through the members.
     pub traffic: BTreeMap<String, ByteCount>,
+    /// The used part of the monthly quota, if there is one. From 100 on, large transfers stop.
+    pub quota_used_percent: Option<u32>,
     /// The uplinks of the hosts that have several, as of their latest samples.
     pub interfaces: Vec<UplinkInterface>,
 }

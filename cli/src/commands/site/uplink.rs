@@ -12,12 +12,16 @@ pub(super) fn show(invocation: &Invocation, site: &str) -> CliResult {
     let client = invocation.client()?;
     let site = resolve::find::<SiteView>(client, site)?.view;
     let response = client.get::<SiteUplinkView>(&format!("/sites/{}/uplink", site.meta.id))?;
-    let SiteUplinkView { queue, since, traffic, interfaces } = &response.view;
+    let SiteUplinkView { queue, since, traffic, quota_used_percent, interfaces } = &response.view;
     let mut fields = Fields::default();
     fields
         .push("expected upload", Cell::or_dash(queue.upload))
         .push("expected download", Cell::or_dash(queue.download))
         .push("month began", Cell::new(since));
+    match *quota_used_percent {
+        Some(100..) => fields.push("quota", Cell::toned("spent; large transfers wait", Tone::Bad)),
+        percent => fields.push("quota", Cell::or_dash(percent.map(|it| format!("{it} % used")))),
+    };
     for it in interfaces {
         let (state, tone) = match (it.is_failed, it.is_active) {
             (true, _) => ("failed", Tone::Bad),
@@ -48,7 +52,8 @@ pub(super) fn show(invocation: &Invocation, site: &str) -> CliResult {
             Cell::or_dash(transfer.ends_in_ms.map(age::span)),
             Cell::or_dash(transfer.due_in_ms.map(age::span)),
             match (transfer.is_late, transfer.is_held) {
-                (true, _) => Cell::toned("late", Tone::Bad),
+                (true, false) => Cell::toned("late", Tone::Bad),
+                (true, true) => Cell::toned("late, held", Tone::Bad),
                 (false, true) => Cell::toned("held", Tone::Warn),
                 (false, false) => Cell::new("running"),
             },

@@ -11,6 +11,7 @@ use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::metrics::query::{
     Aggregation, LabelMatcher, QueryRange, ResultSeries, SeriesQuery, WindowFunction,
 };
+use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
@@ -78,7 +79,7 @@ async fn uplink(mut ctx: RequestContext) -> ApiResult {
     }
     let since = UtcTime(caps_of(&site.spec, now).month_start(now));
     let query = SeriesQuery {
-        matchers: vec![LabelMatcher::is("site", name.clone())],
+        matchers: vec![in_site(&name)],
         aggregate: Some(Aggregation::Sum),
         group_by: vec!["class".to_owned()],
         ..SeriesQuery::new("novacron_link_traffic_bytes", WindowFunction::Sum)
@@ -94,7 +95,39 @@ async fn uplink(mut ctx: RequestContext) -> ApiResult {
     };
     let traffic = result.map_err(problem)?.series.into_iter().filter_map(total).collect();
     let interfaces = interfaces(&ctx, &read.state, &name).await?;
-    Ok(ApiResponse::ok(&SiteUplinkView { queue, since, traffic, interfaces }).read_from(&read))
+    let quota = latest(&ctx, &read.state, &name, "novacron_link_quota_used_ratio").await?;
+    let quota_used_percent =
+        quota.iter().filter_map(|it| Some(((*it.values.last()?)? * 100.0) as u32)).max();
+    let view = SiteUplinkView { queue, since, traffic, quota_used_percent, interfaces };
+    Ok(ApiResponse::ok(&view).read_from(&read))
+}
+
+/// Selects the series of the hosts in `site`. Those of the default site may lack the label.
+fn in_site(site: &str) -> LabelMatcher {
+    let mut matcher = LabelMatcher::is("site", site);
+    matcher.values.extend((site == DEFAULT_SITE).then(String::new));
+    matcher
+}
+
+/// Returns the recent sample of `metric` from each host of `site`.
+async fn latest(
+    ctx: &RequestContext,
+    state: &State,
+    site: &str,
+    metric: &str,
+) -> Result<Vec<ResultSeries>, ApiError> {
+    let now = ctx.api.telemetry.now();
+    let range = QueryRange {
+        start: UtcTime(Timestamp(now.0.saturating_sub(SAMPLE_AGE_MAX.0))),
+        end: UtcTime(now),
+        step_ms: None,
+    };
+    let query = SeriesQuery {
+        matchers: vec![in_site(site)],
+        ..SeriesQuery::new(metric, WindowFunction::Last)
+    };
+    let result = ctx.api.queries.run_from(origin_of(ctx, state), &query, &range, &QueryScope::All);
+    Ok(result.await.map_err(problem)?.series)
 }
 
 async fn interfaces(
@@ -102,21 +135,10 @@ async fn interfaces(
     state: &State,
     site: &str,
 ) -> Result<Vec<UplinkInterface>, ApiError> {
-    let now = ctx.api.telemetry.now();
-    let range = QueryRange {
-        start: UtcTime(Timestamp(now.0.saturating_sub(SAMPLE_AGE_MAX.0))),
-        end: UtcTime(now),
-        step_ms: None,
-    };
     let mut flags = BTreeMap::<(String, String), [bool; 2]>::new();
     for (at, flag) in ["active", "failed"].into_iter().enumerate() {
-        let query = SeriesQuery {
-            matchers: vec![LabelMatcher::is("site", site)],
-            ..SeriesQuery::new(&format!("novacron_link_interface_{flag}"), WindowFunction::Last)
-        };
-        let result =
-            ctx.api.queries.run_from(origin_of(ctx, state), &query, &range, &QueryScope::All);
-        for ResultSeries { mut labels, values, .. } in result.await.map_err(problem)?.series {
+        let series = latest(ctx, state, site, &format!("novacron_link_interface_{flag}")).await?;
+        for ResultSeries { mut labels, values, .. } in series {
             let key = ["host", "interface"].map(|it| labels.remove(it).unwrap_or_default());
             flags.entry(key.into()).or_default()[at] = values.last().copied().flatten() > Some(0.5);
         }

@@ -51,7 +51,7 @@ export function SiteUplink({ site }: { site: string }) {
   return (
     <Section title="Uplink">
       <Loaded query={query}>
-        {({ queue, traffic, interfaces }) => (
+        {({ queue, traffic, interfaces, quota_used_percent: used }) => (
           <>
             {interfaces.length > 0 && (
               <Card title="Interfaces">
@@ -75,6 +75,11 @@ export function SiteUplink({ site }: { site: string }) {
                 </EmptyState>
               }
             />
+            {used != null && (
+              <Card title="Monthly quota">
+                {used < 100 ? `${used} % used` : "Spent. Large transfers wait until it renews."}
+              </Card>
+            )}
             <Card title="Traffic this month">
               <Properties
                 items={Object.entries({ other: 0, ...traffic }).map(([name, bytes]) => [

@@ -54,6 +54,7 @@ fn check_names_a_black_hole_a_spent_budget_a_portal_and_broken_dns() -> Result<(
         wait::for_true("the alert", LIMIT, || {
             Ok(lab.cli().run_line("alert list")?.contains("link-quota"))
         })?;
+        ensure!(lab.cli().run_line("site uplink shop")?.contains("spent"));
 
         let mut argv = shop.router.entry();
         argv.extend(["python3", "-c", PORTAL].map(str::to_owned));

@@ -83,7 +83,8 @@ fn cluster_rules() -> Vec<Row> {
     };
     let loss = above(worst_link("link_loss_ratio"), None, 0.05);
     let rtt = above(worst_link("link_rtt_seconds"), None, 1.0);
-    let quota = above(worst_link("link_quota_used_ratio"), None, 0.8);
+    let quota = SeriesQuery { function: Last, ..worst_link("link_quota_used_ratio") };
+    let quota = above(quota, None, 0.8);
     let late = above(worst_link("link_late_transfers"), None, 0.5);
     let failed = above(worst_link("link_interface_failed"), None, 0.5);
     let changes = over(query("member_leader_changes_total", Rate), 15);
