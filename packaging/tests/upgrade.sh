@@ -105,7 +105,7 @@ for node in "${MEMBERS[@]}"; do
         container_run "$node" runuser -u novacron -- novacron-controlplane join "$(nc token create --role member)"
     fi
     sed -i '1i tunnel_listen = "0.0.0.0:443"' "$RUN/$node/etc/novacron/controlplane.toml"
-    printf '[Service]\n%s=CAP_NET_BIND_SERVICE\n%s=CAP_NET_BIND_SERVICE\n' CapabilityBoundingSet AmbientCapabilities |
+    printf '%s\n' '[Service]' {CapabilityBoundingSet,AmbientCapabilities}=CAP_NET_BIND_SERVICE PrivateUsers=no |
         install -Dm 644 /dev/stdin "$RUN/$node/etc/systemd/system/novacron-controlplane.service.d/override.conf"
     container_run "$node" systemctl daemon-reload
     container_run "$node" systemctl start novacron-controlplane

@@ -77,13 +77,13 @@ def test_session_moves_to_the_second_uplink_and_back(fleet):
     host = fleet.hosts[0]
     # A member on the host's own subnet would not be behind an uplink.
     host.run(f"""ip route replace default via {OUTSIDE} dev enp0s2 onlink; ip route delete 192.0.2.0/24
+        ip route add {fleet.hosts[1].address} dev enp0s2
         ip link add lte link enp0s2 up type macvlan; ip address add 192.0.2.11/32 dev lte
         sysctl net.ipv4.conf.all.arp_ignore=1; ip route add default via {OUTSIDE} dev lte metric 700 onlink""")
     configure(host, 'uplinks = [{ interface = "enp0s2" }, { interface = "lte", metered = true }]')
 
     def await_active(interface):
-        wait_for(interface, lambda: any({interface, "active"} <= set(line.split())
-                                        for line in fleet.cli("site uplink default").splitlines()))
+        wait_for(interface, lambda: f"{interface}: active" in fleet.cli("site uplink default"))
 
     await_active("enp0s2")
     fleet.create("web", "--host-label name=h1")
