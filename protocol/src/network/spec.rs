@@ -285,6 +285,11 @@ impl NetworkSpec {
             if hubs[..at].iter().any(|other| other.host == hub.host) {
                 return invalid("encryption/hubs", format!("names host {} twice", hub.host));
             }
+            let address = hub.address.to_canonical();
+            if address.is_loopback() || address.is_unspecified() || address.is_multicast() {
+                let message = format!("must not have {address}, which no other host can reach");
+                return invalid("encryption/hubs", message);
+            }
         }
         Ok(())
     }
