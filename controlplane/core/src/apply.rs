@@ -225,6 +225,7 @@ impl Transaction<'_> {
             C::Replace { host } => self.replace_host(*host),
             C::Adopt { host, inventory, site } => self.adopt_host(*host, inventory, site.as_ref()),
             C::ResyncVms { host, held } => self.resync_vms(*host, held),
+            C::ResyncOverlays { host, ports } => self.resync_overlays(*host, ports),
             C::ResyncPools { host, held } => self.resync_pools(*host, held),
             C::ResyncReplicas { host, vms, senders } => self.resync_replicas(*host, vms, senders),
             C::FinishResync { host, generation, vms } => {

@@ -171,6 +171,9 @@ impl HostResyncer {
         for held in batches(desired.vms.into_iter().zip(states))? {
             self.propose(HostCommand::ResyncVms { host, held }.into()).await?;
         }
+        if let Some(command) = HostCommand::resync_overlays(host, &desired.networks) {
+            self.propose(command.into()).await?;
+        }
         self.propose(HostCommand::resync_replicas(host, &desired.replicas).into()).await?;
         self.propose(HostCommand::FinishResync { host, generation, vms }.into()).await?;
         Ok(count)

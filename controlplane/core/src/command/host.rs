@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::network::DesiredNetwork;
 use novacron_protocol::power::PowerAction;
 use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::storage::pool::DesiredPool;
@@ -10,7 +11,9 @@ use novacron_protocol::storage::replica::{DesiredReplica, ObservedReplica, Repli
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
-use novacron_protocol::{ByteCount, Generation, HostId, Name, OperationId, VmId, VolumeId};
+use novacron_protocol::{
+    ByteCount, Generation, HostId, Name, ObjectId, OperationId, VmId, VolumeId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::host::HostBmc;
@@ -97,6 +100,9 @@ pub enum HostCommand {
     RequestPower { host: HostId, action: PowerAction, force: bool },
     /// Revokes all certificates of a host until it rejoins.
     Revoke { host: HostId },
+    /// After a restore, encrypts the overlays that `host` knows as encrypted. `ports` gives the UDP
+    /// port of WireGuard for each of them.
+    ResyncOverlays { host: HostId, ports: BTreeMap<ObjectId, u16> },
 }
 
 impl HostCommand {
@@ -114,6 +120,14 @@ impl HostCommand {
             vms.push(replica.vm);
         }
         Self::ResyncReplicas { host, vms, senders }
+    }
+
+    /// Builds [`Self::ResyncOverlays`] from the desired state that the agent of `host` has on disk.
+    /// Returns `None` if it has no encrypted overlay.
+    pub fn resync_overlays(host: HostId, held: &[DesiredNetwork]) -> Option<Self> {
+        let ports = held.iter().filter_map(|it| Some((it.id, it.tunnel.as_ref()?.port)));
+        let ports = BTreeMap::from_iter(ports);
+        (!ports.is_empty()).then_some(Self::ResyncOverlays { host, ports })
     }
 
     pub(super) fn version(&self) -> Version {
@@ -140,6 +154,7 @@ impl HostCommand {
             | Self::Rename { .. }
             | Self::Revoke { .. }
             | Self::Adopt { .. }
+            | Self::ResyncOverlays { .. }
             | Self::ResyncPools { .. }
             | Self::ResyncReplicas { .. }
             | Self::FinishResync { .. }

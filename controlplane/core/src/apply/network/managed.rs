@@ -1,9 +1,10 @@
 //! Rules for creating, updating and deleting managed networks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{self, discriminant};
 
 use novacron_protocol::limits::{DESIRED_BYTES_MAX, VNI_MAX};
+use novacron_protocol::network::wireguard::OverlayEncryption;
 use novacron_protocol::network::{NetworkHealth, NetworkLink, NetworkPort, NetworkSpec};
 use novacron_protocol::{HostId, ObjectId, VmId};
 use uuid::Uuid;
@@ -11,7 +12,7 @@ use uuid::Uuid;
 use crate::apply::lifecycle::Lifecycle;
 use crate::apply::transaction::Transaction;
 use crate::constraints::site::{differs_in_site, most_beside};
-use crate::outcome::{ApplyResult, Rejection};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::rejection::check_limit;
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
@@ -226,6 +227,40 @@ impl Transaction<'_> {
             self.put(vm);
             self.touch(id);
         }
+    }
+
+    /// Keeps the overlays of the VMs of `host` from returning to clear text after a restore.
+    ///
+    /// The hubs are not taken from the host, because a hub can read the traffic that it passes on.
+    pub(crate) fn resync_overlays(
+        &mut self,
+        host: HostId,
+        ports: &BTreeMap<ObjectId, u16>,
+    ) -> ApplyResult {
+        self.check_needs_resync(host)?;
+        let restored_from = self.last_restore.map(|restore| restore.from);
+        for (&id, &port) in ports {
+            // An admin's change since the restore is newer than anything that the host knows.
+            let is_outdated = |network: &&Network| {
+                network.spec.encryption.is_none()
+                    && Some(network.meta.generation) <= restored_from
+                    && self.has_ports_on(host, id)
+            };
+            let Some(old) = self.network(id).filter(is_outdated).cloned() else { continue };
+            let mut new = Manifest::from(&old);
+            new.spec.mtu = Some(old.spec.effective_mtu());
+            new.spec.encryption = Some(OverlayEncryption { port, hubs: Vec::new() });
+            let result = match NetworkSpec::update(self, &old, &new) {
+                Ok(_) => "it stays encrypted, but you must add its hubs again".to_owned(),
+                Err(rejection) => format!("it will send clear text, because {rejection}"),
+            };
+            let name = self.host_name(Some(host));
+            let message =
+                format!("{old} is encrypted on host {name}, but not in the backup; {result}");
+            self.record_difference(&message);
+            self.emit(EventKind::HostResynced, ResourceId::Host(host), message);
+        }
+        Ok(Outcome::Host(host))
     }
 
     /// Reacts to a new inventory. `old` is the host before the change.

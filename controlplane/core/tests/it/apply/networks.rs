@@ -17,7 +17,7 @@ use novacron_protocol::vm::{Nic, VmSpec, VmState};
 use novacron_protocol::{Labels, ObjectId};
 
 use crate::fixture::{Fixture, event_lines, field, host, id, name, new_vm, operation, vm};
-use crate::restore::restored;
+use crate::restore::{restored, resync};
 
 fn overlay(subnets: &[&str]) -> NetworkSpec {
     NetworkSpec::new(NetworkLink::Vxlan { nat: true }, subnets.iter().map(|it| it.parse().unwrap()))
@@ -428,4 +428,69 @@ fn encrypted_overlay_follows_keys_hubs_and_revocation() {
 
     let second = Command::create(manifest(2, encrypted("10.2.0.0/24", &[])));
     assert_eq!(field(lab.apply(second)).0, "encryption/port");
+}
+
+#[test]
+fn restore_of_an_older_backup_keeps_an_overlay_encrypted() {
+    let plain = overlay(&["10.1.0.0/24"]);
+    let mut lab = fleet(plain.clone());
+    run(&mut lab, 1, 1, &[]);
+    let backup = lab.state.clone();
+    let spec = NetworkSpec { mtu: Some(1450), ..encrypted("10.1.0.0/24", &[]) };
+    lab.apply(Command::update(manifest(1, spec.clone()), None)).unwrap();
+    let networks = [desired(&lab, 1)];
+    let spec_after_report = |lab: &mut Fixture, n| {
+        lab.apply(HostCommand::resync_overlays(host(n), &networks).unwrap()).unwrap();
+        lab.state.networks().find(|it| it.meta.id == networks[0].id).unwrap().spec.clone()
+    };
+
+    let mut lab = restored(&backup);
+    assert_eq!(spec_after_report(&mut lab, 2), plain, "host 2 has no VM on the network");
+    assert_eq!(spec_after_report(&mut lab, 1), spec);
+
+    lab.apply(Command::update(manifest(1, plain.clone()), None)).unwrap();
+    assert_eq!(spec_after_report(&mut lab, 1), plain, "an admin has decided since the restore");
+}
+
+#[test]
+fn revocation_reaches_the_hosts_of_a_network_that_a_restore_forgot() {
+    let mut lab = Fixture::new();
+    (1..=3).for_each(|n| _ = lab.add_host(n, 64, 64));
+    let backup = lab.state.clone();
+    lab.apply(Command::create(manifest(1, encrypted("10.1.0.0/24", &[])))).unwrap();
+    report(&mut lab, 1, &NetworkHealth::Ready);
+    run(&mut lab, 1, 1, &[]);
+    let held = [1, 2, 3].map(|n| lab.state.desired_set(host(n)).unwrap());
+
+    let mut lab = restored(&backup);
+    (1..).zip(&held).for_each(|(n, held)| resync(&mut lab, n, held));
+    let before = lab.state.desired_set(host(1)).unwrap().generation;
+    lab.apply(HostCommand::Revoke { host: host(2) }).unwrap();
+    assert!(lab.state.desired_set(host(1)).unwrap().generation > before);
+    let revoked = [1, 3].map(|n| lab.state.desired_set(host(n)).unwrap().revoked_hosts);
+    assert_eq!(revoked, [vec![lab.state.host(host(2)).unwrap().meta.name.clone()], vec![]]);
+}
+
+#[test]
+fn reinstalled_host_keeps_its_tunnel_address_and_its_old_key_is_dropped() {
+    let mut lab = fleet(encrypted("10.1.0.0/24", &[]));
+    for n in 1..=2 {
+        run(&mut lab, n.into(), n.into(), &[]);
+        report_key(&mut lab, n.into(), n);
+    }
+    let address = desired(&lab, 2).tunnel.unwrap().address;
+    assert_eq!(resent(&mut lab, |lab| report_key(lab, 2, 9)), [1, 2]);
+    assert_eq!(tunnel_peers(&lab, 1), [(9, 1)]);
+    assert_eq!(desired(&lab, 2).tunnel.unwrap().address, address);
+}
+
+#[test]
+fn hub_needs_an_address_that_other_hosts_can_send_to() {
+    let mut lab = Fixture::new();
+    for address in ["127.0.0.1", "0.0.0.0", "224.0.0.1", "::1", "::ffff:127.0.0.1"] {
+        let mut spec = encrypted("10.1.0.0/24", &["h1"]);
+        spec.encryption.as_mut().unwrap().hubs[0].address = address.parse().unwrap();
+        let created = lab.apply(Command::create(manifest(1, spec)));
+        assert_eq!(field(created).0, "encryption/hubs", "{address}");
+    }
 }

@@ -251,6 +251,10 @@ samples!(commands: Command {
     }),
     "resync-pools": Command::Host(HostCommand::ResyncPools { .. }) =>
         Command::Host(HostCommand::ResyncPools { host: host(2), held: Vec::new() }),
+    "resync-overlays": Command::Host(HostCommand::ResyncOverlays { .. }) => Command::Host(HostCommand::ResyncOverlays {
+        host: host(2),
+        ports: [(ObjectId::from_uuid(id(1)), 51_820)].into(),
+    }),
     "set-bmc": Command::Host(HostCommand::SetBmc { .. }) => HostCommand::SetBmc { host: host(2), bmc: None }.into(),
     "request-power": Command::Host(HostCommand::RequestPower { .. }) => Command::Host(HostCommand::RequestPower {
         host: host(2),
