@@ -583,6 +583,14 @@ impl HostReconciler {
         }
     }
 
+    /// Records which VMs wait for an image that the uplink may not carry now, for the next report.
+    pub fn handle_held_downloads(&mut self, is_held: impl Fn(&DesiredVm) -> bool) {
+        let vms = self.vms.values_mut().map(|entry| &mut entry.reconciler);
+        if vms.fold(false, |has_changed, vm| vm.handle_held_download(&is_held) | has_changed) {
+            self.changed();
+        }
+    }
+
     /// Records the progress of the VM's restore, for the next report.
     pub fn handle_restore(&mut self, vm: VmId, seen: Option<ObservedRestore>) {
         if let Some(entry) = self.vms.get_mut(&vm)

@@ -112,6 +112,8 @@ pub struct VmReconciler {
     shutoff_reason: ShutoffReason,
     /// Whether the domain is paused only because its start has outlasted the start task's timeout.
     is_starting_up: bool,
+    /// Whether the download of the VM's image waits for the uplink.
+    is_download_held: bool,
     /// Whether the agent is checking the domain's definition for edits made outside NovaCron. A VM
     /// task may change the definition too, so starting a task clears this flag. The check's result
     /// is then ignored.
@@ -191,6 +193,7 @@ impl VmReconciler {
             snapshots: 0,
             shutoff_reason: ShutoffReason::Unknown,
             is_starting_up: false,
+            is_download_held: false,
             is_checking_drift: false,
             drift_message: String::new(),
             forced_off: false,

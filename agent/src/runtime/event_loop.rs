@@ -129,6 +129,7 @@ impl Agent {
                         self.core.handle_fencer(self.lease.check_fencer());
                     }
                     self.tick_heartbeat(uplink);
+                    self.core.handle_held_downloads(|vm| self.executor.images.awaits_uplink(vm));
                     let due = || self.core.poll_address_lookups(clock::since_boot());
                     self.executor.calls.look_up_addresses(due);
                 }

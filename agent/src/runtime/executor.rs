@@ -42,7 +42,7 @@ const UPDATE_NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Executor {
     pub(super) calls: HypervisorCalls,
     needs_images: bool,
-    images: Arc<ImageStore>,
+    pub(super) images: Arc<ImageStore>,
     vms: VmFiles,
     blobs: Arc<MemberBlobs>,
     journal: JournalWriter,

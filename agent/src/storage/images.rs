@@ -150,6 +150,11 @@ impl ImageStore {
         boot.files.iter().all(|file| self.has(file).unwrap_or(false))
     }
 
+    /// Whether the download of an image of `vm` waits for the data budget or an unmetered uplink.
+    pub fn awaits_uplink(&self, vm: &DesiredVm) -> bool {
+        vm.images().flat_map(|it| &it.files).any(|file| self.downloads.is_held(file.digest))
+    }
+
     /// Downloads any missing files of the boot image and ISO of `vm`. Cancel safe.
     ///
     /// # Errors
@@ -246,6 +251,7 @@ impl ImageStore {
             in_progress =
                 site::copy_from_peers(in_progress, wanted, source.site_peers(image).await).await?;
             if !source.is_deferred() {
+                in_progress.progress.set_held(false);
                 in_progress = self.fetch_rest(in_progress, wanted, source).await?;
             }
             if in_progress.progress.chunks_done() == wanted.chunks.len() {
@@ -258,7 +264,6 @@ impl ImageStore {
             while source.is_deferred() && Instant::now() < ask_again {
                 sleep(UPLINK_POLL).await;
             }
-            in_progress.progress.set_held(false);
         }
         let (file, path) = (wanted.file.clone(), self.path(wanted.file.digest));
         blocking::run(move || in_progress.finish(&file, &path)).await

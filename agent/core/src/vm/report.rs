@@ -3,7 +3,7 @@
 use novacron_protocol::Name;
 use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::vm::VmState;
-use novacron_protocol::wire::desired::ObservedVm;
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 
 use super::retry::RetryKind;
 use super::transition::{VmGoal, VmPhase};
@@ -13,8 +13,17 @@ use super::{HOST_SHUTDOWN, VmReconciler};
 const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
 /// Reason reported during a restore that the control plane did not request.
 const RESTORING: &str = "a person on site is restoring a backup";
+/// Reason reported while the uplink may not carry the VM's image.
+const DOWNLOAD_HELD: &str =
+    "the image's download waits for the site's data budget or for an unmetered uplink";
 
 impl VmReconciler {
+    /// Returns whether the VM's report has changed.
+    pub(crate) fn handle_held_download(&mut self, is_held: impl Fn(&DesiredVm) -> bool) -> bool {
+        let is_held = self.state == VmPhase::Preparing && is_held(&self.desired);
+        std::mem::replace(&mut self.is_download_held, is_held) != is_held
+    }
+
     pub fn observed(&self) -> ObservedVm {
         let has_vanished = self.goal() == VmGoal::Resume && self.state == VmPhase::Absent;
         let mut missing_disks =
@@ -24,6 +33,9 @@ impl VmReconciler {
         }
         let (state, reason) = match &self.retry {
             _ if self.is_restoring_locally() => (self.reported_state, RESTORING),
+            _ if self.is_download_held && self.state == VmPhase::Preparing => {
+                (self.reported_state, DOWNLOAD_HELD)
+            }
             Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
             _ if self.reported_state == VmState::Paused && self.is_starting_up => {
                 (VmState::Preparing, "the hypervisor is starting the guest")

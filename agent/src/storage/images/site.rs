@@ -61,6 +61,12 @@ impl ActiveDownloads {
         DownloadProgress { ticket, chunks_tx }
     }
 
+    /// Whether a running download of `file` waits for the uplink.
+    pub(super) fn is_held(&self, file: Digest) -> bool {
+        let downloads = self.0.lock();
+        downloads.get(&file).is_some_and(|(_, it)| it.has_changed().is_ok() && it.borrow().is_held)
+    }
+
     /// Returns whether a download of `file` has stored chunk `index`. Waits for the chunk if that
     /// download is older than `ticket`, and is not held.
     async fn has_chunk(&self, file: Digest, index: usize, ticket: u128) -> bool {
@@ -194,5 +200,15 @@ mod tests {
         progress.set_held(false);
         drop(progress);
         assert_eq!(ask(1, later), Some(false));
+    }
+
+    #[test]
+    fn cancelled_download_is_no_longer_held() {
+        let (downloads, file) = (ActiveDownloads::default(), Digest::of(b"file"));
+        let progress = downloads.register(file);
+        progress.set_held(true);
+        assert!(downloads.is_held(file));
+        drop(progress);
+        assert!(!downloads.is_held(file));
     }
 }

@@ -1,11 +1,12 @@
 //! Transfers of several classes share the cap of one site.
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use novacron_api::site::SiteUplinkView;
 use novacron_protocol::site::transfer::TransferClass;
+use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::shop::Shop;
 use novacron_tests::lab::testing::{self, CpuLoad};
@@ -77,6 +78,16 @@ fn backup_replica_and_migration_stay_within_the_cap_and_are_listed() -> Result<(
                 && transfers.iter().all(|it| it.class == TransferClass::Backup))
         })?;
         lab.guest_shell("moved", "dd if=/dev/zero of=/dev/vdb bs=1M count=4 conv=fsync")?;
+
+        let disk = lab.dir().join("new.raw");
+        fs::write(&disk, vec![1; 1 << 20])?;
+        cli.run_line(&format!("image import new --disk {} --raw", disk.display()))?;
+        cli.run_line("vm create late --image new --memory 64MiB --site shop --detach")?;
+        wait::for_true("the reason for the wait", LIMIT, || {
+            Ok(cli.run_line("vm show late")?.contains("the site's data budget"))
+        })?;
+        cli.run_line("site edit shop --link-caps 4Mbit/s")?;
+        wait::for_true("the start", LIMIT, || Ok(fleet.vm("late")?.state == VmStatus::Running))?;
         lab.take_down()
     })
 }
