@@ -79,6 +79,7 @@ fn forward_port(lab: &Lab) -> Result<()> {
     cli.wait()?;
     result?;
     let events = lab.cli().run_line("event list")?;
-    ensure!(events.contains("TCP port 7 of") && !events.contains("TCP port 8"), "{events}");
+    ensure!(events.contains("TCP port 7 of") && !events.contains("TCP port 8 of"), "{events}");
+    ensure!(events.contains("failed connection to the TCP port 8"), "{events}");
     Ok(())
 }

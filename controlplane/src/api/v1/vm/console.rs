@@ -202,6 +202,11 @@ async fn open(
         (CallResponse::Done, channel) => (Vec::new(), channel),
         (CallResponse::Console(history), channel) => (history, channel),
         (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
+            // The failure tells the caller that the port is closed, so a scan must leave a trace.
+            if matches!(port, ConsoleKind::Port(_)) {
+                let action = format!("failed connection to the {port}");
+                ctx.change(VmCommand::RecordGuestAccess { vm: vm.meta.id, action }).await?;
+            }
             return Err(rejected_by_host(vm, &reason));
         }
         (CallResponse::Rejected(CallRejection::Busy), _) => {
