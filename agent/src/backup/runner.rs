@@ -328,12 +328,8 @@ impl BackupRunner {
             Some(vm) if !known.ready.contains(&vm.id) => return Err(AttemptError::VmBusy),
             vm => vm.cloned(),
         };
-        // The rest of the disks is assumed to hold as much new data as the part that is done.
         let remaining = Box::new(move |moved: ByteCount| {
-            let (done, packed) = (progress.done_bytes(), progress.packed_bytes());
-            let left = u128::from(progress.total_bytes().saturating_sub(done));
-            let unread = (u128::from(packed) * left).checked_div(done.into())?.try_into().ok()?;
-            Some(ByteCount(unread) + ByteCount(packed).saturating_sub(moved))
+            Some(ByteCount(progress.estimated_bytes()?).saturating_sub(moved))
         });
         let spec = TransferSpec::new(
             TransferClass::Backup,

@@ -11,6 +11,7 @@ pub struct Progress {
     total: AtomicU64,
     done: AtomicU64,
     read: AtomicU64,
+    to_read: AtomicU64,
     packed: AtomicU64,
     stored: AtomicU64,
     cancelled: AtomicBool,
@@ -32,9 +33,13 @@ impl Progress {
         self.read.load(Relaxed)
     }
 
-    /// Bytes that a backup has put into packs, including those that wait for their upload.
-    pub fn packed_bytes(&self) -> u64 {
-        self.packed.load(Relaxed)
+    /// Estimates the bytes of packs that a backup writes in all, or `None` before it has read any data.
+    ///
+    /// The unread data is assumed to compress and deduplicate as well as the data so far.
+    pub fn estimated_bytes(&self) -> Option<u64> {
+        let (packed, read) = (self.packed.load(Relaxed), self.read_bytes());
+        let to_read = self.to_read.load(Relaxed).max(read);
+        (u128::from(packed) * u128::from(to_read)).checked_div(read.into())?.try_into().ok()
     }
 
     /// Bytes of packs written to the store.
@@ -66,6 +71,10 @@ impl Progress {
 
     pub(crate) fn add_read(&self, bytes: u64) {
         self.read.fetch_add(bytes, Relaxed);
+    }
+
+    pub(crate) fn add_to_read(&self, bytes: u64) {
+        self.to_read.fetch_add(bytes, Relaxed);
     }
 
     pub(crate) fn add_packed(&self, bytes: u64) {

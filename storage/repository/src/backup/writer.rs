@@ -86,12 +86,32 @@ impl<'a> DiskWriter<'a> {
         parents: &[DiskIndex],
     ) -> Result<Vec<DiskIndex>> {
         let parent = |name| DiskIndex::find(parents, name).ok();
+        for &(name, source) in sources {
+            self.count_data(source, parent(name))?;
+        }
         sources.iter().map(|&(name, source)| self.write_disk(name, source, parent(name))).collect()
     }
 
     /// Makes all data durable, and returns the bytes that were added to the store.
     pub(super) fn finish(self) -> Result<u64> {
         self.packer.finish()
+    }
+
+    /// Tells the progress how much of `source` is changed or allocated. Its size would be a poor
+    /// estimate, because most disks are nearly empty.
+    fn count_data(&self, source: &dyn DiskSource, parent: Option<&DiskIndex>) -> Result<()> {
+        let (layout, size_bytes) = (self.repository.layout, source.size());
+        let incremental = parent.is_some_and(|parent| parent.size_bytes == size_bytes);
+        for number in 0..layout.segment_count(size_bytes) {
+            self.progress.check()?;
+            let range = layout.segment(size_bytes, number);
+            let changed = if incremental { source.changed(range.clone()) } else { Ok(None) };
+            let extents = changed.transpose().unwrap_or_else(|| source.allocated(range.clone()));
+            let chunks = layout.overlaps(&range, &extents.map_err(RepositoryError::from_source)?);
+            let chunks = layout.chunks(range).zip(chunks).filter(|(_, has_data)| *has_data);
+            self.progress.add_to_read(chunks.map(|(chunk, _)| chunk.end - chunk.start).sum());
+        }
+        Ok(())
     }
 
     fn write_disk(

@@ -273,3 +273,36 @@ fn invalid_repeated_and_cancelled_requests_add_no_backup() {
 fn unpinned(ids: &[String]) -> Vec<(String, Option<novacron_protocol::Digest>)> {
     ids.iter().map(|id| (id.clone(), None)).collect()
 }
+
+#[test]
+fn estimate_of_a_sparse_disk_leaves_out_its_holes() {
+    const DATA: u64 = 64 * CHUNK as u64;
+    /// Has data only at its start, and notes the estimate when the backup is halfway through it.
+    struct SparseDisk<'a>(&'a Progress, mpsc::Sender<Option<u64>>);
+    impl DiskSource for SparseDisk<'_> {
+        fn size(&self) -> u64 {
+            100 * DATA
+        }
+
+        fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+            buffer.copy_from_slice(&noise(offset as usize, buffer.len()));
+            Ok(())
+        }
+
+        fn allocated(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+            if range.start == DATA / 2 {
+                self.1.send(self.0.estimated_bytes()).unwrap();
+            }
+            Ok(Vec::from_iter((range.start < DATA).then_some(range)))
+        }
+    }
+
+    let (stores, progress) = (directories(), Progress::default());
+    let (estimates_tx, estimates_rx) = mpsc::channel();
+    let disk = SparseDisk(&progress, estimates_tx);
+    let request =
+        BackupRequest { id: "a1", group: "a", disks: &[("root", &disk)], ..Default::default() };
+    Fixture::new(&stores).repository.backup(&request, &progress).unwrap();
+    let estimate = estimates_rx.try_iter().last().flatten().unwrap();
+    assert!((DATA..DATA * 11 / 10).contains(&estimate), "{estimate} for {DATA} bytes");
+}
