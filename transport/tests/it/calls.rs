@@ -248,3 +248,29 @@ async fn dropping_body_stops_its_sender() {
     drop(body);
     assert_eq!(soon(served).await.unwrap(), Ok(()));
 }
+
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn body_at_the_minimal_rate_outlasts_the_stall_timeout() {
+        let pair = SessionPair::new().await;
+        pair.host.set_rate_max(Some(novacron_protocol::limits::CAP_MIN));
+        let (request, sent) = (any_request(), pattern(3_000_000));
+        let receive = async {
+            let mut call = pair.member.accept_call().await.unwrap();
+            let received = call.body().read_to_end(usize::MAX).await.unwrap();
+            call.respond(&CallResponse::Done).await.unwrap();
+            assert!(received == sent);
+        };
+        let release = async {
+            // The sender's queue is full for longer than its timeout of 60 s.
+            tokio::time::sleep(Duration::from_secs(70)).await;
+            pair.host.set_rate_max(None);
+        };
+        let deadline = Duration::from_secs(300);
+        let call = pair.host.call_with_body(TrafficClass::Bulk, &request, &sent[..], deadline);
+        let (response, (), ()) = tokio::join!(call, receive, release);
+        assert_eq!(response.unwrap().0, CallResponse::Done);
+    }
+}
