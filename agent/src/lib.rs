@@ -25,6 +25,7 @@
 //! | [`blocking`], [`allocator`] | threads for blocking work; malloc tuning |
 
 pub mod allocator;
+mod arp;
 pub mod backend;
 pub mod backup;
 pub mod blocking;

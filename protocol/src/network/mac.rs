@@ -33,7 +33,11 @@ impl MacAddress {
         self.0
     }
 
-    fn from_bytes(bytes: [u8; 6]) -> Result<Self, MacAddressError> {
+    /// Creates an address from its octets, in the order of transmission.
+    ///
+    /// # Errors
+    /// If the address is zero or multicast, or has the prefix of libvirt's tap devices.
+    pub fn from_bytes(bytes: [u8; 6]) -> Result<Self, MacAddressError> {
         let address = Self(bytes);
         let is_multicast = bytes[0] & MULTICAST_BIT != 0;
         match is_multicast || bytes[0] == TAP_PREFIX || bytes == [0; 6] {

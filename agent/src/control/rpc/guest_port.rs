@@ -3,17 +3,19 @@
 //! The guest reports its own addresses, and must not lead the host to any other machine. An address
 //! therefore counts only if it resolves to the MAC address of one of the VM's NICs, on that NIC's bridge.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
-use std::{fs, io};
 
 use novacron_protocol::VmId;
+use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::wire::call::CallRejection;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket, UnixStream};
 use tokio::time::{sleep, timeout};
 
 use super::{LoopQuery, RpcHandler};
+use crate::arp::{self, ArpEntry};
 
 /// Leaves time to respond within the caller's timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +28,7 @@ const DISCARD_PORT: u16 = 9;
 #[derive(Debug, PartialEq, Eq)]
 struct BridgedNic {
     bridge: String,
-    mac: String,
+    mac: MacAddress,
 }
 
 impl RpcHandler {
@@ -73,11 +75,11 @@ fn bridged_nics(definition: &str) -> Vec<BridgedNic> {
     let Ok(document) = roxmltree::Document::parse(definition) else { return Vec::new() };
     let nic = |interface: roxmltree::Node<'_, '_>| {
         let child = |name| interface.children().find(|it| it.has_tag_name(name));
-        let (bridge, mac) =
-            (child("source")?.attribute("bridge")?, child("mac")?.attribute("address")?);
-        child("vlan")
-            .is_none()
-            .then(|| BridgedNic { bridge: bridge.to_owned(), mac: mac.to_owned() })
+        let (bridge, mac) = (
+            child("source")?.attribute("bridge")?,
+            child("mac")?.attribute("address")?.parse().ok()?,
+        );
+        child("vlan").is_none().then(|| BridgedNic { bridge: bridge.to_owned(), mac })
     };
     let devices = document.root_element().children().filter(|it| it.has_tag_name("devices"));
     devices
@@ -95,7 +97,7 @@ async fn resolve<'a>(
     let pairs =
         Vec::from_iter(nics.iter().flat_map(|nic| addresses.iter().map(move |it| (*it, nic))));
     for poll in 0..ARP_POLLS {
-        let table = arp_table();
+        let table = arp::table();
         if let Some(found) = pairs.iter().find(|(address, nic)| nic.has(*address, &table)) {
             return Some(*found);
         }
@@ -120,28 +122,17 @@ async fn connect(address: Ipv4Addr, port: u16, nic: &BridgedNic) -> io::Result<T
     let stream = socket.connect((address, port).into()).await?;
     stream.set_nodelay(true)?;
     let is_own = stream.local_addr()?.ip() == address;
-    match !is_own && nic.has(address, &arp_table()) {
+    match !is_own && nic.has(address, &arp::table()) {
         true => Ok(stream),
         false => Err(io::Error::other("another machine has the guest's address")),
     }
 }
 
-fn arp_table() -> String {
-    fs::read_to_string("/proc/net/arp").unwrap_or_default()
-}
-
 impl BridgedNic {
-    /// Whether the ARP `table` has a complete entry with `address` for this NIC. See proc_net(5).
-    fn has(&self, address: Ipv4Addr, table: &str) -> bool {
-        table.lines().any(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [ip, _, flags, mac, _, device] => {
-                ip.parse() == Ok(address)
-                    && flags != "0x0"
-                    && mac == self.mac
-                    && device == self.bridge
-            }
-            _ => false,
-        })
+    /// Whether the ARP `table` resolves `address` to this NIC.
+    fn has(&self, address: Ipv4Addr, table: &[ArpEntry]) -> bool {
+        let is_own = |it: &&ArpEntry| it.mac == self.mac && it.interface == self.bridge;
+        table.iter().filter(is_own).any(|it| it.address == address)
     }
 }
 
@@ -158,11 +149,14 @@ mod tests {
              </devices></domain>",
         );
         let [nic] = &nics[..] else { panic!("{nics:?}") };
-        let table = "10.0.0.2 0x1 0x2 52:54:00:00:00:01 * ncb1
-                     10.0.0.3 0x1 0x2 52:54:00:00:00:09 * ncb1
-                     10.0.0.4 0x1 0x2 52:54:00:00:00:01 * br0";
+        let table =
+            [(2, 1, "ncb1"), (3, 9, "ncb1"), (4, 1, "br0")].map(|(last, nic, bridge)| ArpEntry {
+                address: [10, 0, 0, last].into(),
+                mac: format!("52:54:00:00:00:0{nic}").parse().unwrap(),
+                interface: bridge.to_owned(),
+            });
         assert_eq!(
-            [2, 3, 4].map(|last| nic.has([10, 0, 0, last].into(), table)),
+            [2, 3, 4].map(|last| nic.has([10, 0, 0, last].into(), &table)),
             [true, false, false]
         );
     }

@@ -25,7 +25,7 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::{CallError, CallResult};
-use crate::files;
+use crate::{arp, files};
 
 /// Maximum concurrent shutdowns through guest agents. Each occupies one of libvirtd's 20 worker
 /// threads for up to a minute.
@@ -118,12 +118,8 @@ impl Connection {
 /// Returns the resolved addresses in the host's ARP table whose MAC address passes `is_wanted`.
 /// Reads the table directly, because libvirt 9.0's own ARP lookup fails on Linux 7.3.
 fn arp_addresses(is_wanted: impl Fn(&str) -> bool) -> Vec<IpAddr> {
-    let table = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
-    let address = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [ip, _, flags, mac, ..] if flags != "0x0" && is_wanted(mac) => ip.parse::<IpAddr>().ok(),
-        _ => None,
-    };
-    table.lines().filter_map(address).collect::<BTreeSet<_>>().into_iter().collect()
+    let entries = arp::table().into_iter().filter(|it| is_wanted(&it.mac.to_string()));
+    Vec::from_iter(BTreeSet::from_iter(entries.map(|it| IpAddr::V4(it.address))))
 }
 
 /// Sets the guest's clock to the host's time if it is behind.
