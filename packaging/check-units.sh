@@ -33,3 +33,5 @@ check 9.0 novacron-updater.service
 check 2.8 novacron-network.service
 # Runs QEMU as a temporary user, with access to /dev/kvm and to no network.
 check 1.2 novacron-files@.service
+# Can read every drive, and send commands to drives and the device mapper. Has no network access.
+check 2.0 novacron-drives@.service

@@ -32,6 +32,7 @@ pub mod blocking;
 pub mod config;
 pub mod control;
 pub mod disk;
+pub mod drives;
 mod encryption;
 pub mod fencing;
 pub mod files;

@@ -80,6 +80,9 @@ enum Command {
     /// Read a guest's file system in a VM (internal to single-file restore)
     #[command(hide = true)]
     ReadGuestFiles,
+    /// Check this host's drives (internal to `novacron host disks`)
+    #[command(hide = true)]
+    CheckDrives,
 }
 
 #[derive(Subcommand)]
@@ -161,6 +164,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             Ok(in_runtime(service::run(&data_dir, systemd::stop_requested()))??)
         }
         Command::ReadGuestFiles => Ok(novacron_guest_files::run_worker()?),
+        Command::CheckDrives => Ok(novacron_agent::drives::serve()?),
         Command::Config(ConfigCommand::Check { config }) => {
             config.load()?;
             println!("{} is valid", config.path.display());

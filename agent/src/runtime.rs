@@ -49,6 +49,7 @@ use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::site::credential::DesiredCredential;
 use novacron_protocol::site::lease::WITH_WATCHDOG;
+use novacron_protocol::storage::drive::HostDrives;
 use novacron_protocol::storage::pool::PoolReport;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
@@ -231,6 +232,7 @@ pub async fn run_with(
     let pools = PoolMonitor::new(copier.clone());
     let rpc_handler = RpcHandler::new(copier.clone(), workers.clone(), queries_tx)
         .with_maintenance(StepServer::new(store_client.clone()));
+    let drives = rpc_handler.drives.clone();
     let local_client = LocalClient { inputs_tx: inputs_tx.clone(), consoles: rpc_handler.clone() };
     let (uplink, links_rx, messages_rx) =
         Uplink::start(endpoint.map_or_else(bind, Ok)?, &data_dir, rpc_handler);
@@ -352,7 +354,8 @@ pub async fn run_with(
         uplink.links(),
         uplink.transfers().clone(),
         wall,
-    );
+    )
+    .with_drives(drives.clone());
     let actions = VmActions {
         inputs_tx: inputs_tx.clone(),
         workers: HypervisorWorkers::new(&hypervisor),
@@ -375,6 +378,7 @@ pub async fn run_with(
         keys,
         volumes_rx: files.volumes().watch(),
         trash_rx: trash.watch(),
+        drives_rx: drives.watch(),
         pool_reports_rx: pools.watch(),
         pools,
         mounts_rx: files.dirs().watch(),
@@ -430,6 +434,7 @@ pub async fn run_with(
         () = Box::pin(schedules.run()) => Ok(()),
         () = replica_store.monitor_mounts() => Ok(()),
         () = storage_pools.monitor() => Ok(()),
+        () = Box::pin(drives.run(hypervisor.cloud().is_none())) => Ok(()),
         () = trash.maintain(None, trash::DIRECTORY_INTERVAL) => Ok(()),
         () = keep_renewed(identity, &data_dir, async |csr| uplink.renew(csr).await) => Ok(()),
     };
@@ -454,6 +459,7 @@ struct Agent {
     keys: HostKeys,
     files: VmFiles,
     gauge: DiskGauge,
+    drives_rx: watch::Receiver<HostDrives>,
     usage: SharedUsage,
     reporter: Reporter,
     heartbeat_timer: HeartbeatTimer,

@@ -100,3 +100,14 @@ test("a disk and a volume move to another pool", { tag: "@long" }, async ({ admi
   await fleet.cli("volume delete loose");
   await fleet.cli("pool delete second");
 });
+
+test("a host's page lists the drives that its agent finds", { tag: "@long" }, async ({ admin }) => {
+  const answered = admin.waitForResponse(/\/hosts\/[^/]+\/disks/);
+  await admin.goto("/hosts/h1/drives");
+  const { drives, errors } = await (await answered).json();
+  expect(errors).toEqual([]);
+  await expect(admin.getByRole("heading", { name: "Thin pools", exact: true })).toBeVisible();
+  for (const { name } of drives) {
+    await expect(admin.getByRole("cell", { name, exact: true }).first()).toBeVisible();
+  }
+});

@@ -14,7 +14,7 @@ Command-line client for managing NovaCron clusters and their virtual machines.
 %package agent
 Summary: The NovaCron host daemon
 Requires: conntrack-tools, dnsmasq, iproute, nftables, qemu-img, systemd, wireguard-tools
-Recommends: libguestfs, libvirt-daemon-kvm, novacron, swtpm-tools
+Recommends: libguestfs, libvirt-daemon-kvm, novacron, smartmontools, swtpm-tools
 Suggests: fence-agents-redfish, ipmitool, nut-client
 
 %description agent
@@ -90,6 +90,8 @@ systemd-tmpfiles --create novacron-controlplane.conf || :
 %config(noreplace) /etc/novacron/agent.toml
 /usr/bin/novacron-agent
 /usr/lib/systemd/system/novacron-agent.service
+/usr/lib/systemd/system/novacron-drives.socket
+/usr/lib/systemd/system/novacron-drives@.service
 /usr/lib/systemd/system/novacron-fencer.service
 /usr/lib/systemd/system/novacron-files.socket
 /usr/lib/systemd/system/novacron-files@.service

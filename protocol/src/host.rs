@@ -12,6 +12,7 @@ use crate::encoding::intern::Interner;
 use crate::network::NetworkReport;
 use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
+use crate::storage::drive::DriveFaults;
 use crate::storage::encryption::EncryptionReport;
 use crate::storage::pool::PoolReport;
 use crate::storage::trash::TrashListing;
@@ -67,6 +68,8 @@ pub struct HostInventory {
     pub is_witness: bool,
     #[serde(default, skip_serializing_if = "crate::encoding::tagged::is_default")]
     pub encryption: Box<EncryptionReport>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub drive_faults: DriveFaults,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -95,6 +98,7 @@ impl HostInventory {
             is_shutting_down: false,
             is_witness: false,
             encryption: Box::default(),
+            drive_faults: DriveFaults::new(),
         }
     }
 

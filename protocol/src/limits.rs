@@ -88,6 +88,9 @@ pub const RECORD_BYTES_MAX: usize = 1536 << 20;
 /// rejected; longer driver errors are truncated.
 pub const TEXT_LEN_MAX: usize = 1024;
 
+/// Maximum length in bytes of a host's description of one kind of drive fault.
+pub const DRIVE_FAULT_LEN_MAX: usize = 256;
+
 /// Maximum number of members, including learners.
 pub const MEMBERS_MAX: usize = 7;
 /// Maximum number of hosts in a cluster.

@@ -2,6 +2,7 @@
 
 pub mod copy;
 pub mod disk_move;
+pub mod drive;
 pub mod encryption;
 pub mod export;
 pub mod image;

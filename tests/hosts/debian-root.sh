@@ -11,7 +11,8 @@ packages=(libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils ovmf 
     conntrack wireguard-tools libguestfs0 libnbd0 ca-certificates curl e2fsprogs procps busybox-static cpio)
 # Unstable is never booted. It only supplies the newest libvirt and QEMU.
 [ "$release" = sid ] || packages+=(linux-image-amd64 systemd-sysv dbus libpam-systemd udev kmod apparmor ifupdown
-    openssh-server sudo iputils-ping nfs-common ceph-common qemu-block-extra dpkg-repack ipmitool nut-client tpm2-tools)
+    openssh-server sudo iputils-ping nfs-common ceph-common qemu-block-extra dpkg-repack ipmitool nut-client tpm2-tools
+    fdisk lvm2 mdadm smartmontools)
 
 stamp=$root.packages
 if [ "$(cat "$stamp" 2>/dev/null)" != "${packages[*]}" ] || [ -n "$(find "$stamp" -mtime +7)" ]; then

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Turns a root directory of debian-root.sh into a disk, and prints the directory that holds both. It adds
-# only an SSH key, fstab and network addresses, and masks two daemons that need hardware. Needs root.
+# only an SSH key, fstab and network addresses, and masks three daemons that need hardware. Needs root.
 #
 #   host-image.sh bookworm|trixie
 set -euo pipefail
@@ -22,8 +22,8 @@ iface enp0s2 inet manual
     up ip address add "192.0.2.$(hostname | tr -dc 0-9)/24" dev enp0s2
     up ip route add default via 192.0.2.254
 END
-    # Only the clients of ipmitool and NUT are needed.
-    for unit in ipmievd nut-monitor; do ln -sf /dev/null "$root/etc/systemd/system/$unit.service"; done
+    # Only the clients of ipmitool, NUT and smartmontools are needed.
+    for unit in ipmievd nut-monitor smartmontools; do ln -sf /dev/null "$root/etc/systemd/system/$unit.service"; done
     rm -f "$dir/disk.raw"
     mkfs.ext4 -q -E lazy_itable_init=0 -d "$root" "$dir/disk.raw" 24G >&2
     cp "$0" "$dir/image.stamp"

@@ -72,14 +72,14 @@ needs_hardware = pytest.mark.skipif(not has_nested_kvm(), reason="needs hardware
 
 
 class Machine:
-    """The host `hNUMBER` at 192.0.2.NUMBER. Its logs go to `directory`."""
+    """The host `hNUMBER` at 192.0.2.NUMBER. Its logs go to `directory`. `devices` are further options for QEMU."""
 
     powered = set()
 
-    def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1, tpm=False):
+    def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1, tpm=False, devices=""):
         self.directory, self.number, self.image = directory, number, TARGET / release
         self.name, self.address = f"h{number}", f"192.0.2.{number}"
-        self.numa_nodes, self.cpus, self.has_tpm = numa_nodes, cpus, tpm
+        self.numa_nodes, self.cpus, self.has_tpm, self.devices = numa_nodes, cpus, tpm, devices
         run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
 
     def file(self, extension):
@@ -104,7 +104,7 @@ class Machine:
             -netdev tap,id=lan,ifname={tap},script=no,downscript=no
             -device virtio-net-pci,netdev=lan,addr=2,mac=52:54:00:00:01:0{self.number}
             -device pcie-root-port,id=pcie1,chassis=1,addr=3 -device igb,bus=pcie1
-            -device virtio-rng-pci,addr=4 -device i6300esb,addr=5 -serial chardev:console"""
+            -device virtio-rng-pci,addr=4 -device i6300esb,addr=5 -serial chardev:console {self.devices}"""
         if self.has_tpm:
             # swtpm exits when QEMU disconnects, and removes its socket only then.
             state, control = self.file("tpm"), Path(f"/run/{self.name}-{time.monotonic_ns()}.tpm")

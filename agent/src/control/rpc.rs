@@ -33,6 +33,7 @@ use self::serial::SerialConsoles;
 use crate::backup::files::OpenDisks;
 use crate::blocking;
 use crate::disk::StorageError;
+use crate::drives::monitor::DriveMonitor;
 use crate::hypervisor::HypervisorError;
 use crate::hypervisor::workers::{CALL_TIMEOUT, DriverCall, HypervisorWorkers};
 use crate::migration::{MigrationSource, tunnel};
@@ -56,6 +57,7 @@ pub struct RpcHandler {
     open_disks: OpenDisks,
     maintenance: StepServer,
     upgrades: UpgradeHandler,
+    pub(crate) drives: DriveMonitor,
 }
 
 /// One viewer's connection to a guest's console or display.
@@ -112,6 +114,7 @@ impl RpcHandler {
             open_disks: OpenDisks::default(),
             maintenance: StepServer::default(),
             upgrades: UpgradeHandler::new(UpgradeComponent::Agent, novacron_daemon::version()),
+            drives: DriveMonitor::default(),
         }
     }
 
@@ -170,6 +173,7 @@ impl RpcHandler {
                 self.kill(vm).await.map_or_else(CallResponse::Rejected, |()| CallResponse::Done)
             }
             CallRequest::Power { ref bmc, action } => power::handle(bmc, action).await,
+            CallRequest::Drives => CallResponse::Drives(Box::new(self.drives.list().await)),
             CallRequest::ShutDownHost => power::shut_down().await,
             CallRequest::HostState => self.host_state().await,
             CallRequest::Snapshots { vm } => {

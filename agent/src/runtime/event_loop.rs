@@ -111,6 +111,7 @@ impl Agent {
                 Ok(()) = self.pool_reports_rx.changed() => self.update_storage(),
                 Ok(()) = self.volumes_rx.changed() => self.update_storage(),
                 Ok(()) = self.trash_rx.changed() => self.update_storage(),
+                Ok(()) = self.drives_rx.changed() => self.update_storage(),
                 Ok(()) = self.mounts_rx.changed(), if !self.executor.calls.is_describing() => {
                     self.describe();
                 }
@@ -203,6 +204,7 @@ impl Agent {
             // Read the reports first, because they promise that certain volumes are listed.
             inventory.pool_reports.clone_from(&self.pool_reports_rx.borrow_and_update());
             inventory.volumes.clone_from(&self.volumes_rx.borrow_and_update());
+            inventory.drive_faults = self.drives_rx.borrow_and_update().faults();
             inventory.trash =
                 trash::listings(&self.trash_rx.borrow_and_update(), trash_room(inventory));
         }
@@ -696,6 +698,7 @@ impl Agent {
             is_shutting_down: self.core.is_shutting_down(),
             is_witness: self.config.witness,
             encryption: Box::new(encryption),
+            drive_faults: self.drives_rx.borrow().faults(),
         };
         HostInventory {
             trash: trash::listings(&self.trash_rx.borrow(), trash_room(&inventory)),

@@ -20,6 +20,7 @@ use novacron_transport::Links;
 use tokio::time::{Instant, sleep_until};
 
 use super::sender::SampleSender;
+use crate::drives::monitor::DriveMonitor;
 use crate::hypervisor::{EventSink, Hypervisor};
 use crate::power::metrics::POWER_METRICS;
 use crate::storage::pools::StoragePools;
@@ -47,6 +48,7 @@ pub(crate) struct Collector {
     sensors: BlockingReader,
     vms: VmReader,
     links: LinkReader,
+    drives: DriveMonitor,
 }
 
 impl Collector {
@@ -72,7 +74,13 @@ impl Collector {
             sensors: BlockingReader::new("sensors", move || sensors.read(clock.now())),
             vms: VmReader::new(hypervisor, events, interval, clock),
             links: LinkReader::new(links, transfers),
+            drives: DriveMonitor::default(),
         }
+    }
+
+    /// Adds the metrics of the latest check of the drives.
+    pub(crate) fn with_drives(self, drives: DriveMonitor) -> Self {
+        Self { drives, ..self }
     }
 
     pub(crate) fn usage(&self) -> SharedUsage {
@@ -110,7 +118,10 @@ impl Collector {
             );
             sender.report(&mut row);
             let power = POWER_METRICS.lock().read();
-            let readings = [kernel, storage, sensors, power].into_iter().chain(links).chain(vms);
+            let readings = [kernel, storage, sensors, power, self.drives.read_metrics()]
+                .into_iter()
+                .chain(links)
+                .chain(vms);
             let omitted = tracker.handle_row(readings, |key, value| row.push(key, value));
             if omitted > 0 && !was_full {
                 tracing::warn!(omitted, "this host has too many series; some VMs lack metrics");

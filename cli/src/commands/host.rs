@@ -2,6 +2,7 @@
 
 mod assign;
 mod drain;
+mod drives;
 pub(super) mod power;
 mod replace;
 mod revoke;
@@ -172,6 +173,11 @@ pub(crate) enum HostCommand {
         #[arg(long)]
         lost: bool,
     },
+    /// List a host's drives with their SMART health, its RAID arrays and its thin pools
+    Disks {
+        /// Name or ID of the host
+        host: String,
+    },
     /// List a host's libvirt domains that NovaCron does not manage
     Domains {
         /// Name or ID of the host
@@ -261,6 +267,9 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             let query = if lost { "?lost=true" } else { "" };
             client.delete(&format!("/hosts/{}{query}", host.view.meta.id))?;
             report(host, "removed")
+        }
+        HostCommand::Disks { host } => {
+            drives::show(invocation, &client.get(&path(&host, "disks")?)?)
         }
         HostCommand::Domains { host } => {
             let found = client.get::<Vec<DomainView>>(&path(&host, "domains")?)?;

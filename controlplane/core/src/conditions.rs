@@ -8,6 +8,7 @@ mod site;
 use novacron_protocol::identity::access::AccessKind;
 use novacron_protocol::metrics::alert::AlertSeverity;
 use novacron_protocol::metrics::query::SeriesLabels;
+use novacron_protocol::storage::drive::DriveFault;
 use novacron_protocol::{Name, Timestamp};
 
 use crate::resources::{Kind, ResourceId};
@@ -115,6 +116,18 @@ conditions! {
             "assign them with `novacron host label NAME --reported` and a site with `novacron host move`, or remove them from its agent.toml";
         "host-keys-unsealed": Warning, GENERAL, each!(host_keys_unsealed),
             "give it a TPM 2.0 and restart its agent, or make its site strict with `novacron site edit SITE --encryption strict`";
+        "drive-failing": Failure, GENERAL, |it| checks::drive_faults(it, DriveFault::DriveFailing),
+            "run `novacron host disks NAME`, and replace the drive; move or back up its VMs first";
+        "drive-warning": Warning, GENERAL, |it| checks::drive_faults(it, DriveFault::DriveWarning),
+            "run `novacron host disks NAME`, and check the drive's cooling or plan its replacement";
+        "array-degraded": Failure, GENERAL, |it| checks::drive_faults(it, DriveFault::ArrayDegraded),
+            "run `novacron host disks NAME`; replace the missing drive, and wait for the rebuild";
+        "thin-pool-full": Failure, GENERAL, |it| checks::drive_faults(it, DriveFault::ThinPoolFull),
+            "run `novacron host disks NAME`, and extend the pool with `lvextend` or repair it with `lvconvert --repair`";
+        "thin-pool-filling": Warning, GENERAL, |it| checks::drive_faults(it, DriveFault::ThinPoolFilling),
+            "run `novacron host disks NAME`, and extend the pool with `lvextend` or delete volumes";
+        "drives-unchecked": Notice, GENERAL, |it| checks::drive_faults(it, DriveFault::Unchecked),
+            "run `novacron host disks NAME`, and read `journalctl -u 'novacron-drives*'` on the host";
         "host-in-maintenance": Notice, None, each!(host_in_maintenance),
             "run `novacron host uncordon NAME` after the maintenance";
         "host-joining": Notice, GENERAL, each!(host_joining),

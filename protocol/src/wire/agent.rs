@@ -11,9 +11,9 @@ use crate::encoding::tagged;
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
     CAP_MIN, COMMAND_BYTES_MAX, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX,
-    DISKS_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX, NETWORK_ERROR_LEN_MAX,
-    NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
-    POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
+    DISKS_MAX, DRIVE_FAULT_LEN_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX,
+    NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX,
+    PLATFORM_NAMES_MAX, POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
     REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, TRASH_LISTING_BYTES_MAX,
     VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
@@ -148,6 +148,9 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     for report in &inventory.pool_reports {
         check_count("error bytes", report.message.len(), POOL_MESSAGE_LEN_MAX)?;
         check_count("removed VMs", report.removed.len(), DISK_REMOVALS_MAX)?;
+    }
+    for text in inventory.drive_faults.values() {
+        check_count("bytes of a drive fault", text.len(), DRIVE_FAULT_LEN_MAX)?;
     }
     let networks = inventory.networks.as_ref().map_or(0, HostNetworks::count);
     check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;

@@ -223,6 +223,8 @@ pub enum CallRequest {
     ShareUplink { site: String, class: TransferClass, vm: VmId },
     /// Asks the leader for the transfers on a site's uplink. Only members may ask.
     SiteQueue { site: String },
+    /// Asks an agent to check its host's drives now.
+    Drives,
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -321,6 +323,8 @@ pub enum CallResponse {
     NotConnected,
     /// The response to [`CallRequest::SiteQueue`].
     SiteQueue(SiteQueue),
+    /// The response to [`CallRequest::Drives`].
+    Drives(Box<crate::storage::drive::HostDrives>),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -618,6 +618,7 @@ samples!(request: CallRequest {
     "share-uplink": CallRequest::ShareUplink { .. } =>
         CallRequest::ShareUplink { site: "shop".to_owned(), class: TransferClass::Replica, vm: vm() },
     "site-queue": CallRequest::SiteQueue { .. } => CallRequest::SiteQueue { site: "shop".to_owned() },
+    "drives": CallRequest::Drives => CallRequest::Drives,
     "relayed": CallRequest::Relayed => CallRequest::Relayed,
     "forward": CallRequest::Forward { .. } => CallRequest::Forward { host: host(), request: vec![1] },
     "repository-key": CallRequest::RepositoryKey { .. } =>
@@ -797,6 +798,7 @@ samples!(response: CallResponse {
         addresses: vec![[192, 0, 2, 1].into()],
     }),
     "site-queue": CallResponse::SiteQueue(_) => CallResponse::SiteQueue(Default::default()),
+    "drives": CallResponse::Drives(_) => CallResponse::Drives(Box::default()),
     "not-connected": CallResponse::NotConnected => CallResponse::NotConnected,
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),

@@ -5,6 +5,7 @@ use novacron_protocol::federation::recovery::RecoveryPlanSpec;
 use novacron_protocol::group::InstanceHealth;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::network::NetworkSpec;
+use novacron_protocol::storage::drive::DriveFault;
 use novacron_protocol::storage::encryption::{SiteEncryption, VmEncryption};
 use novacron_protocol::storage::missing::name_disks;
 use novacron_protocol::vm::{TargetState, VmState, VmStatus};
@@ -77,6 +78,12 @@ pub(super) fn host_keys_unsealed(survey: &Survey<'_>, host: &Host) -> Option<Str
     let report = host.encryption().filter(|it| !it.is_sealed && !it.vms.is_empty());
     (report.is_some() && survey.state.site_encryption(host) != SiteEncryption::Strict)
         .then(|| format!("{host} keeps the keys of its encrypted VMs on its own disk"))
+}
+
+pub(super) fn drive_faults(survey: &Survey<'_>, fault: DriveFault) -> Vec<Condition> {
+    survey.each(|_, host: &Host| {
+        Some(format!("on {host}, {}", host.status.inventory.as_ref()?.drive_faults.get(&fault)?))
+    })
 }
 
 pub(super) fn vm_not_encrypted(Survey { state, now, .. }: &Survey<'_>, vm: &Vm) -> Option<String> {

@@ -3,6 +3,7 @@
 mod cloud;
 mod domain;
 mod drain;
+mod drives;
 mod power;
 mod revoke;
 
@@ -34,7 +35,7 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![power::set_bmc, power::remove_bmc].map(power::for_writers))
         .with(routes![power::get_power, power::set_power].map(power::for_writers))
         .with(routes![revoke::revoke].map(|it| it.needs(Verb::Delete, AccessKind::Hosts)))
-        .with(routes![domain::list])
+        .with(routes![domain::list, drives::list])
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }
 

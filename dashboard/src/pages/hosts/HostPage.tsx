@@ -8,6 +8,7 @@ import { Button, Loaded, Menu, Notice, Page, Tabs, Time } from "~/ui";
 import { HostForecastTab } from "../scheduling/forecast/demand";
 import { CloudNotice, CloudSummary } from "./cloud";
 import { HostDomains } from "./HostDomains";
+import { HostDrives } from "./HostDrives";
 import { HostState } from "./HostState";
 import { HostVms } from "./HostVms";
 import { HostNetwork, HostStorage, HostSummary } from "./resources";
@@ -18,6 +19,7 @@ const TABS = [
   { path: undefined, label: "Summary", Content: HostSummary },
   { path: "vms", label: "VMs", Content: HostVms },
   { path: "storage", label: "Storage", Content: HostStorage },
+  { path: "drives", label: "Drives", Content: HostDrives },
   { path: "network", label: "Network", Content: HostNetwork },
   { path: "forecast", label: "Forecast", Content: HostForecastTab },
   { path: "domains", label: "Unmanaged domains", Content: HostDomains },

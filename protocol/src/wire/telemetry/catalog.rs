@@ -67,6 +67,30 @@ pub const ALL: &[CatalogEntry] = &[
         "Space available on a storage pool's file system",
     ),
     entry("novacron_host_pool_size_bytes", &["pool"], 0, "Size of a storage pool's file system"),
+    entry(
+        "novacron_host_drive_healthy",
+        &["device"],
+        0,
+        "1 if a drive's SMART health is good, and 0 after a warning or failure",
+    ),
+    entry(
+        "novacron_host_drive_wear_ratio",
+        &["device"],
+        2,
+        "Used part of an SSD's rated endurance",
+    ),
+    entry(
+        "novacron_host_array_healthy",
+        &["array"],
+        0,
+        "1 if a software RAID array has all of its drives",
+    ),
+    entry(
+        "novacron_host_thin_pool_used_ratio",
+        &["pool", "space"],
+        2,
+        "Used part of an LVM thin pool's data or metadata space",
+    ),
     entry("novacron_host_temperature_celsius", &["sensor"], 1, "Temperature of a hardware sensor"),
     entry(
         "novacron_host_power_watts",

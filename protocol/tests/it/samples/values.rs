@@ -132,6 +132,7 @@ pub(crate) fn inventory() -> HostInventory {
         cloud: None,
         is_shutting_down: false,
         is_witness: false,
+        drive_faults: Default::default(),
         encryption: Box::default(),
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),

@@ -1,0 +1,108 @@
+//! Checks the host's drives, RAID arrays and thin pools. It changes none of them.
+//!
+//! The agent may not open block devices. It asks `novacron-drives@.service`, which runs [`serve`].
+
+mod arrays;
+mod listing;
+pub(crate) mod monitor;
+mod smart;
+
+use std::io::{self, Read as _, Write as _};
+use std::path::Path;
+use std::process::{Command, Output};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Instant;
+
+use novacron_protocol::storage::drive::{DRIVE_TIMEOUT, Drive, DriveHealth, HostDrives};
+
+use self::listing::ListedDrive;
+
+/// How much of each drive a check reads. The value is the request to the service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+enum CheckDepth {
+    /// Leaves out the signatures, so that a drive in standby stays asleep.
+    Health,
+    Signatures,
+}
+
+/// Reads a request of one byte from the standard input, and writes the result as one line of JSON.
+///
+/// # Errors
+/// If the agent has closed the connection.
+pub fn serve() -> io::Result<()> {
+    let mut request = [0];
+    io::stdin().read_exact(&mut request)?;
+    let is_deep = request == [CheckDepth::Signatures as u8];
+    let drives = check(if is_deep { CheckDepth::Signatures } else { CheckDepth::Health });
+    writeln!(io::stdout(), "{}", serde_json::to_string(&drives)?)
+}
+
+/// A part of a check that has finished.
+enum CheckResult {
+    Drive(usize, Drive),
+    Mapper(io::Result<HostDrives>),
+}
+
+/// Takes at most [`DRIVE_TIMEOUT`], unless `lsblk` hangs.
+fn check(depth: CheckDepth) -> HostDrives {
+    let deadline = Instant::now() + DRIVE_TIMEOUT;
+    let mut found =
+        HostDrives { arrays: arrays::md_arrays(Path::new("/sys/block")), ..HostDrives::default() };
+    let listed = listing::list().unwrap_or_else(|error| {
+        found.errors.push(format!("cannot list the drives: {error}"));
+        Vec::new()
+    });
+    // A program that waits for a dead drive cannot be killed, so each drive gets a thread of its own.
+    let (results_tx, results_rx) = mpsc::channel();
+    for (at, listed) in listed.into_iter().enumerate() {
+        let mut silent = listed.drive.clone();
+        silent.smart.health = DriveHealth::Failing;
+        silent.smart.detail = Some("it does not respond".to_owned());
+        found.drives.push(silent);
+        let results_tx = results_tx.clone();
+        thread::spawn(move || {
+            check_drive(listed, depth, |it| _ = results_tx.send(CheckResult::Drive(at, it)))
+        });
+    }
+    thread::spawn(move || _ = results_tx.send(CheckResult::Mapper(arrays::device_mapper())));
+    let mut mapper = Err(io::ErrorKind::TimedOut.into());
+    while let Ok(result) =
+        results_rx.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+    {
+        match result {
+            CheckResult::Drive(at, drive) => found.drives[at] = drive,
+            CheckResult::Mapper(result) => mapper = result,
+        }
+    }
+    match mapper {
+        Ok(mapper) => {
+            found.arrays.extend(mapper.arrays);
+            found.thin_pools = mapper.thin_pools;
+        }
+        Err(error) => found.errors.push(format!("cannot check the volumes of LVM: {error}")),
+    }
+    found
+}
+
+/// Calls `report` after each step, so that a later one that hangs does not lose its result.
+fn check_drive(listed: ListedDrive, depth: CheckDepth, report: impl Fn(Drive)) {
+    let ListedDrive { mut drive, partitions } = listed;
+    let (smart, serial) = smart::read(&drive.name);
+    (drive.smart, drive.serial) = (smart, drive.serial.or(serial));
+    report(drive.clone());
+    if depth == CheckDepth::Signatures {
+        drive.signatures = listing::signatures(&drive, &partitions).ok();
+        report(drive);
+    }
+}
+
+/// Runs a program. Its timeout is later than that of [`check`], which reports it.
+fn run(program: &str, args: &[&str]) -> io::Result<Output> {
+    novacron_process::run(
+        Command::new(program).args(args).env("LC_ALL", "C"),
+        &[],
+        2 * DRIVE_TIMEOUT,
+    )
+}
