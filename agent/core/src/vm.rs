@@ -114,6 +114,9 @@ pub struct VmReconciler {
     is_starting_up: bool,
     /// Whether the download of the VM's image waits for the uplink.
     is_download_held: bool,
+    /// The revision at which a revert began, until a poll has shown whether it started the guest.
+    /// Reports keep that revision, so that the earlier state cannot complete a later request.
+    reverting_at: Option<Generation>,
     /// Whether the agent is checking the domain's definition for edits made outside NovaCron. A VM
     /// task may change the definition too, so starting a task clears this flag. The check's result
     /// is then ignored.
@@ -194,6 +197,7 @@ impl VmReconciler {
             shutoff_reason: ShutoffReason::Unknown,
             is_starting_up: false,
             is_download_held: false,
+            reverting_at: None,
             is_checking_drift: false,
             drift_message: String::new(),
             forced_off: false,
@@ -494,6 +498,8 @@ impl VmReconciler {
         }
         if let Some(action) = self.action.take() {
             self.enter(VmPhase::InAction);
+            let is_revert = matches!(action.kind, OneShotKind::Revert(_));
+            self.reverting_at = is_revert.then_some(self.desired.revision);
             self.defining = match action.kind {
                 OneShotKind::LiveUpdate { complete: true } => self.desired.revision,
                 _ => self.counts.defined,
@@ -610,6 +616,7 @@ impl VmReconciler {
     fn enter(&mut self, next: VmPhase) {
         self.state = next;
         self.is_checking_drift &= !next.is_busy();
+        self.reverting_at.take_if(|_| !matches!(next, VmPhase::InAction | VmPhase::Unknown));
         if next.is_halted() {
             self.addresses = AddressTracker::default();
         }

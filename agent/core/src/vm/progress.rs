@@ -74,14 +74,16 @@ impl VmReconciler {
 
     /// Returns the number of the last finished action. A new or deleted snapshot counts only after
     /// a poll, because the same report tells a queued restore whether the VM has snapshots to lose.
+    /// So does a revert, which may have started the guest of a stopped VM.
     pub(super) fn reported_actions(&self) -> u32 {
-        use OneShotKind::{DeleteSnapshot, TakeSnapshot};
+        use OneShotKind::{DeleteSnapshot, Revert, TakeSnapshot};
         let finished = self.counts.actions_finished;
-        let changed_snapshots = self.desired.action.as_ref().is_some_and(|action| {
-            action.number == finished && matches!(action.kind, TakeSnapshot(_) | DeleteSnapshot(_))
+        let needs_confirming = self.desired.action.as_ref().is_some_and(|action| {
+            action.number == finished
+                && matches!(action.kind, TakeSnapshot(_) | DeleteSnapshot(_) | Revert(_))
         });
         let is_unconfirmed =
-            changed_snapshots && self.action_failure.is_empty() && self.needs_poll();
+            needs_confirming && self.action_failure.is_empty() && self.needs_poll();
         finished.saturating_sub(is_unconfirmed.into())
     }
 

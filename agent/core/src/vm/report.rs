@@ -59,7 +59,7 @@ impl VmReconciler {
         let state = if is_stray { VmState::Preparing } else { state };
         ObservedVm {
             id: self.desired.id,
-            revision: self.desired.revision,
+            revision: self.reverting_at.unwrap_or(self.desired.revision),
             state,
             restarts: self.journaled.restarts,
             reason: reason.to_owned(),

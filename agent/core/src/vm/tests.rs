@@ -1,5 +1,7 @@
 //! Tests of the VM reconciler.
 
+mod revert;
+
 use super::testing::{desired_vm, vm_id};
 use super::*;
 use novacron_protocol::limits::TEXT_LEN_MAX;
@@ -369,22 +371,6 @@ fn complete_live_update_advances_the_defined_revision() {
         harness.steps(&["action"]);
         assert_eq!(harness.reconciler.observed().defined, Generation(defined));
     }
-}
-
-#[test]
-fn revert_restores_the_defined_revision() {
-    let mut harness = VmHarness::running();
-    harness.update(|vm| vm.action = action(1, OneShotKind::LiveUpdate { complete: true }));
-    harness.journal();
-    harness.steps(&["action"]);
-    assert_eq!(harness.reconciler.observed().defined, Generation(2));
-    harness.observe(Some(DomainState::On));
-    harness.update(|vm| vm.action = action(2, OneShotKind::Revert("before".parse().unwrap())));
-    harness.journal();
-    assert_eq!(harness.next(), Some("action"));
-    harness.end(TaskOutcome::Reverted(Generation(1)));
-    let observed = harness.reconciler.observed();
-    assert_eq!((observed.defined, &*observed.action_failure), (Generation(1), ""));
 }
 
 #[test]
