@@ -30,13 +30,15 @@ enum CheckDepth {
 /// Reads a request of one byte from the standard input, and writes the result as one line of JSON.
 ///
 /// # Errors
-/// If the agent has closed the connection.
-pub fn serve() -> io::Result<()> {
+/// If the result cannot be encoded. It is no error if the agent has stopped meanwhile.
+pub fn serve() -> serde_json::Result<()> {
     let mut request = [0];
-    io::stdin().read_exact(&mut request)?;
-    let is_deep = request == [CheckDepth::Signatures as u8];
-    let drives = check(if is_deep { CheckDepth::Signatures } else { CheckDepth::Health });
-    writeln!(io::stdout(), "{}", serde_json::to_string(&drives)?)
+    if io::stdin().read_exact(&mut request).is_ok() {
+        let is_deep = request == [CheckDepth::Signatures as u8];
+        let drives = check(if is_deep { CheckDepth::Signatures } else { CheckDepth::Health });
+        let _ = writeln!(io::stdout(), "{}", serde_json::to_string(&drives)?);
+    }
+    Ok(())
 }
 
 /// A part of a check that has finished.
@@ -63,7 +65,7 @@ fn check(depth: CheckDepth) -> HostDrives {
         found.drives.push(silent);
         let results_tx = results_tx.clone();
         thread::spawn(move || {
-            check_drive(listed, depth, |it| _ = results_tx.send(CheckResult::Drive(at, it)))
+            check_drive(listed, depth, |it| _ = results_tx.send(CheckResult::Drive(at, it)));
         });
     }
     thread::spawn(move || _ = results_tx.send(CheckResult::Mapper(arrays::device_mapper())));

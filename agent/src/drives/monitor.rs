@@ -24,8 +24,8 @@ const INTERVAL: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DriveMonitor {
     latest_tx: watch::Sender<HostDrives>,
-    /// Is locked during a check. Holds the end and the depth of the previous one.
-    previous: Arc<Mutex<Option<(Instant, CheckDepth)>>>,
+    /// The end of the previous check of each depth. It is locked during a check.
+    ended_at: Arc<[Mutex<Option<Instant>>; 2]>,
 }
 
 impl DriveMonitor {
@@ -36,7 +36,7 @@ impl DriveMonitor {
             self.check(CheckDepth::Health).await;
             sleep(INTERVAL).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Checks the health and the signatures now.
@@ -46,16 +46,16 @@ impl DriveMonitor {
 
     async fn check(&self, depth: CheckDepth) -> HostDrives {
         let asked_at = Instant::now();
-        let mut previous = self.previous.lock().await;
+        let mut ended_at = self.ended_at[depth as usize].lock().await;
         // Callers that arrive during a check share it, so that they cannot keep the drives busy.
-        if !previous.is_some_and(|(at, done)| at > asked_at && done == depth) {
+        if *ended_at <= Some(asked_at) {
             let checked = blocking::run_long(move || match systemd::is_service() {
                 true => ask_service(depth),
                 false => Ok(super::check(depth)),
             });
             let checked = checked.await.map_err(io::Error::other).flatten();
             self.latest_tx.send_modify(|latest| merge(latest, checked));
-            *previous = Some((Instant::now(), depth));
+            *ended_at = Some(Instant::now());
         }
         self.latest_tx.borrow().clone()
     }
@@ -94,20 +94,40 @@ impl DriveMonitor {
 
 /// Applies a check. What it could not see keeps its state, so that an alert does not end by mistake.
 fn merge(latest: &mut HostDrives, checked: io::Result<HostDrives>) {
-    let mut new = checked.unwrap_or_else(|error| HostDrives {
+    let new = checked.unwrap_or_else(|error| HostDrives {
         errors: vec![format!("cannot ask novacron-drives.socket: {error}")],
-        ..latest.clone()
+        ..HostDrives::default()
     });
-    for drive in new.drives.iter_mut().filter(|it| it.smart.health == DriveHealth::Standby) {
+    let old = std::mem::replace(latest, new);
+    for drive in &mut latest.drives {
         // smartctl gives no serial number for a drive in standby, and lsblk may know none.
-        let old = latest.drives.iter().find(|old| {
+        let Some(old) = old.drives.iter().find(|old| {
             old.name == drive.name && (drive.serial.is_none() || old.serial == drive.serial)
-        });
-        if let Some(old) = old {
+        }) else {
+            continue;
+        };
+        let is_unseen = match drive.smart.health {
+            DriveHealth::Standby => true,
+            // A dying drive can stop answering SMART commands.
+            DriveHealth::Unknown => {
+                old.smart.health != DriveHealth::Good && old.smart.power_on_hours.is_some()
+            }
+            DriveHealth::Good | DriveHealth::Warning | DriveHealth::Failing => false,
+        };
+        if is_unseen {
             (drive.smart, drive.serial) = (old.smart.clone(), old.serial.clone());
         }
     }
-    *latest = new;
+    if !latest.errors.is_empty() {
+        add_missing(&mut latest.drives, old.drives, |it| &it.name);
+        add_missing(&mut latest.arrays, old.arrays, |it| &it.name);
+        add_missing(&mut latest.thin_pools, old.thin_pools, |it| &it.name);
+    }
+}
+
+fn add_missing<T>(new: &mut Vec<T>, mut old: Vec<T>, name: impl Fn(&T) -> &String) {
+    old.retain(|old| new.iter().all(|new| name(new) != name(old)));
+    new.extend(old);
 }
 
 fn ask_service(depth: CheckDepth) -> io::Result<HostDrives> {
@@ -129,7 +149,7 @@ mod tests {
     #[test]
     fn fault_outlasts_standby_and_a_failed_check_but_not_its_drive() {
         let check = |serial: &str, health| {
-            let smart = SmartReport { health, ..SmartReport::default() };
+            let smart = SmartReport { health, power_on_hours: Some(1), ..SmartReport::default() };
             let drive = Drive { serial: Some(serial.to_owned()), smart, ..Drive::default() };
             Ok(HostDrives { drives: vec![drive], ..HostDrives::default() })
         };
@@ -144,7 +164,10 @@ mod tests {
             faults_after(Err(io::ErrorKind::TimedOut.into())),
             [failing, DriveFault::Unchecked]
         );
+        let partial = HostDrives { errors: vec!["no lsblk".to_owned()], ..HostDrives::default() };
+        assert_eq!(faults_after(Ok(partial)), [failing, DriveFault::Unchecked]);
         assert_eq!(faults_after(check("a", DriveHealth::Standby)), [failing]);
+        assert_eq!(faults_after(check("a", DriveHealth::Unknown)), [failing]);
         assert_eq!(faults_after(check("b", DriveHealth::Standby)), []);
     }
 }

@@ -268,9 +268,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             client.delete(&format!("/hosts/{}{query}", host.view.meta.id))?;
             report(host, "removed")
         }
-        HostCommand::Disks { host } => {
-            drives::show(invocation, &client.get(&path(&host, "disks")?)?)
-        }
+        HostCommand::Disks { host } => drives::show(invocation, &path(&host, "disks")?),
         HostCommand::Domains { host } => {
             let found = client.get::<Vec<DomainView>>(&path(&host, "domains")?)?;
             invocation.output.show(&found.value, || Ok(domains(invocation, &found.view)))

@@ -1,15 +1,17 @@
 //! `novacron host disks`: lists a host's drives, RAID arrays and thin pools.
 
-use novacron_client::JsonResponse;
+use novacron_client::{ApiRequest, JsonResponse};
 use novacron_protocol::storage::drive::{
-    ArrayState, Drive, DriveHealth, HostDrives, ThinPoolState,
+    ArrayState, DRIVE_TIMEOUT, Drive, DriveHealth, HostDrives, ThinPoolState,
 };
 
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 
-pub(super) fn show(invocation: &Invocation, found: &JsonResponse<HostDrives>) -> CliResult {
+pub(super) fn show(invocation: &Invocation, path: &str) -> CliResult {
+    let request = ApiRequest::get(path).extend_timeout(DRIVE_TIMEOUT);
+    let found: JsonResponse<HostDrives> = invocation.client()?.execute(&request)?.json()?;
     let output = &invocation.output;
     output.show(&found.value, || {
         let mut text = output.table_or(&drives(&found.view), "the host has no drives");
