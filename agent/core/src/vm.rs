@@ -114,7 +114,7 @@ pub struct VmReconciler {
     is_starting_up: bool,
     /// Whether the download of the VM's image waits for the uplink.
     is_download_held: bool,
-    /// The revision at which a revert began, until a poll has shown whether it started the guest.
+    /// The revision at which a revert was accepted, until a poll has shown whether it started the guest.
     /// Reports keep that revision, so that the earlier state cannot complete a later request.
     reverting_at: Option<Generation>,
     /// Whether the agent is checking the domain's definition for edits made outside NovaCron. A VM
@@ -263,6 +263,7 @@ impl VmReconciler {
         if hold.is_some() && self.action.take().is_some() {
             self.counts.actions_finished = self.counts.actions_started;
             self.action_failure = self.hold_reason().to_owned();
+            self.reverting_at = None;
         }
         true
     }
@@ -498,8 +499,6 @@ impl VmReconciler {
         }
         if let Some(action) = self.action.take() {
             self.enter(VmPhase::InAction);
-            let is_revert = matches!(action.kind, OneShotKind::Revert(_));
-            self.reverting_at = is_revert.then_some(self.desired.revision);
             self.defining = match action.kind {
                 OneShotKind::LiveUpdate { complete: true } => self.desired.revision,
                 _ => self.counts.defined,
@@ -616,7 +615,9 @@ impl VmReconciler {
     fn enter(&mut self, next: VmPhase) {
         self.state = next;
         self.is_checking_drift &= !next.is_busy();
-        self.reverting_at.take_if(|_| !matches!(next, VmPhase::InAction | VmPhase::Unknown));
+        if self.action.is_none() && !matches!(next, VmPhase::InAction | VmPhase::Unknown) {
+            self.reverting_at = None;
+        }
         if next.is_halted() {
             self.addresses = AddressTracker::default();
         }

@@ -26,6 +26,8 @@ impl VmReconciler {
         // An action runs only once, and would time out while the hypervisor is busy with the start.
         if let Some(action) = self.next_action().filter(|_| !self.is_starting_up) {
             self.counts.actions_started = action.number;
+            let is_revert = matches!(action.kind, OneShotKind::Revert(_));
+            self.reverting_at = self.reverting_at.or(is_revert.then_some(self.desired.revision));
             self.action = Some(action);
         }
         let mut counts = self.counts;

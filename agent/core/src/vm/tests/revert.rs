@@ -18,19 +18,19 @@ fn revert_restores_the_defined_revision() {
     assert_eq!((observed.defined, &*observed.action_failure), (Generation(1), ""));
 }
 
-/// Returns a stopped VM whose revert to a snapshot with memory has begun.
+/// Returns a stopped VM whose revert to a snapshot with memory is journaled.
 fn reverting() -> VmHarness {
     let mut harness = VmHarness::new(|vm| vm.target = TargetState::Stopped);
     harness.observe(Some(DomainState::Off));
     harness.update(|vm| vm.action = action(1, OneShotKind::Revert("running".parse().unwrap())));
     harness.journal();
-    assert_eq!(harness.next(), Some("action"));
     harness
 }
 
 #[test]
 fn revert_is_not_done_before_the_guest_is_seen() {
     let mut harness = reverting();
+    assert_eq!(harness.next(), Some("action"));
     harness.end(TaskOutcome::Reverted(Generation(1)));
     assert_eq!(harness.reconciler.observed().actions, 0);
     harness.observe(Some(DomainState::On));
@@ -45,6 +45,8 @@ fn stop_during_a_revert_is_not_done_before_the_guest_is_seen() {
         let observed = harness.reconciler.observed();
         (observed.revision, observed.state) == (Generation(3), VmState::Stopped)
     };
+    assert!(!is_done(&harness));
+    assert_eq!(harness.next(), Some("action"));
     assert!(!is_done(&harness));
     harness.end(TaskOutcome::Reverted(Generation(1)));
     assert!(!is_done(&harness));
