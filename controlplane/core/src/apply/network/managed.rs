@@ -240,17 +240,18 @@ impl Transaction<'_> {
         self.check_needs_resync(host)?;
         let restored_from = self.last_restore.map(|restore| restore.from);
         for (&id, &port) in ports {
-            // An admin's change since the restore is newer than anything that the host knows.
-            let is_outdated = |network: &&Network| {
-                network.spec.encryption.is_none()
-                    && Some(network.meta.generation) <= restored_from
-                    && self.has_ports_on(host, id)
-            };
-            let Some(old) = self.network(id).filter(is_outdated).cloned() else { continue };
+            let is_plain =
+                |it: &&Network| it.spec.encryption.is_none() && self.has_ports_on(host, id);
+            let Some(old) = self.network(id).filter(is_plain).cloned() else { continue };
             let mut new = Manifest::from(&old);
             new.spec.mtu = Some(old.spec.effective_mtu());
             new.spec.encryption = Some(OverlayEncryption { port, hubs: Vec::new() });
-            let result = match NetworkSpec::update(self, &old, &new) {
+            // An admin may have turned the encryption off after another host's report.
+            let updated = match Some(old.meta.generation) <= restored_from {
+                true => NetworkSpec::update(self, &old, &new),
+                false => Err(conflict!("it was edited after the restore")),
+            };
+            let result = match updated {
                 Ok(_) => "it stays encrypted, but you must add its hubs again".to_owned(),
                 Err(rejection) => format!("it will send clear text, because {rejection}"),
             };

@@ -450,6 +450,7 @@ fn restore_of_an_older_backup_keeps_an_overlay_encrypted() {
 
     lab.apply(Command::update(manifest(1, plain.clone()), None)).unwrap();
     assert_eq!(spec_after_report(&mut lab, 1), plain, "an admin has decided since the restore");
+    assert!(event_lines(&lab.state).contains("it will send clear text"));
 }
 
 #[test]
