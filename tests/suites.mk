@@ -56,8 +56,9 @@ suite-integrations: dashboard ## Test against Prometheus, Vault, an OIDC provide
 	tests/scripts/integrations.sh $(CARGO) test $(TESTS) --no-fail-fast -- \
 		$(or $(FILTER),integrations::)
 
-suite-hosts: $(if $(PACKAGES),,package) ## Test the packages on stock Debian hosts with KVM and AppArmor; PACKAGES=DIR
-	@packaging/setup.sh lab debian hosts
+suite-hosts: dashboard $(if $(PACKAGES),,package) ## Test the packages on stock Debian hosts with KVM and AppArmor; PACKAGES=DIR
+	@packaging/setup.sh build lab debian hosts
+	$(CARGO) build --locked --workspace --test tidy --example pool_conformance
 	tests/hosts/run.sh $(if $(FILTER),-k "$(FILTER)")
 
 suite-versions: dashboard ## Test with libvirt and QEMU of Debian 12, 13 and unstable; RELEASES=sid

@@ -1,10 +1,11 @@
-//! The [`StorageBackend`] trait, and its implementations for directories and Ceph RBD.
+//! The [`StorageBackend`] trait, and its implementations for directories, LVM, ZFS and Ceph RBD.
 //!
 //! A pool holds disks and small records. Both are named by a [`PoolKey`].
 
 pub mod directory;
 mod lock_test;
 pub mod rbd;
+pub mod thin;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolBackend, Po
 use novacron_protocol::{ByteCount, Name, ObjectId};
 
 use self::directory::DirectoryBackend;
-use crate::disk::native::NetworkSource;
+use crate::disk::native::NativeSource;
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, StorageResult, tuning};
 
@@ -44,12 +45,18 @@ pub(crate) fn open(
         PoolBackend::LocalDirectory { path } => Arc::new(DirectoryBackend::local(resolve(path)?)),
         PoolBackend::SharedDirectory { path } => Arc::new(DirectoryBackend::shared(resolve(path)?)),
         PoolBackend::Rbd { .. } => Arc::new(rbd::RbdBackend::new(pool)?),
+        PoolBackend::LvmThin { .. } | PoolBackend::Zfs { .. } => {
+            Arc::new(thin::ThinBackend::new(&pool.backend)?)
+        }
     })
 }
 
-/// Returns the disk that a domain's `source` names, if a backend knows its protocol.
-pub(crate) fn locate(source: &NetworkSource) -> Option<DiskLocation> {
-    rbd::locate(source)
+/// Returns the disk that a domain's `source` names, if it belongs to a backend.
+pub(crate) fn locate(source: &NativeSource<'_>) -> Option<DiskLocation> {
+    match source {
+        NativeSource::Device(path) => thin::locate(path),
+        NativeSource::Network(source) => rbd::locate(source),
+    }
 }
 
 /// Deletes the keys that this host holds for a pool that it no longer uses.
@@ -74,7 +81,8 @@ pub struct PoolDisk {
 impl PoolDisk {
     /// Fails if the pool has no room for a copy of `from`. A full pool would stall other guests.
     pub(crate) fn check_room_for(&self, from: &Self) -> StorageResult<()> {
-        let needed = match from.location().file() {
+        // A live copy to a block device also writes the holes.
+        let needed = match from.location().file().filter(|_| self.location().device().is_none()) {
             Some(path) => ByteCount(crate::disk::qemu_img::copy_bytes(path)),
             None => from.size()?.unwrap_or_default(),
         };
@@ -131,6 +139,16 @@ impl PoolDisk {
     }
 }
 
+/// Who uses a local pool.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PoolOwner {
+    ThisHost,
+    /// The pool was left untouched. The shell command `release` removes the other host's mark.
+    OtherHost {
+        release: String,
+    },
+}
+
 /// The storage of one pool.
 ///
 /// All methods block. They fail with [`crate::disk::StorageError::Unavailable`] if a retry may
@@ -144,7 +162,14 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Measures the pool.
+    /// Checks a local pool that has no directory, and marks it as that of `host` on first use. Completes
+    /// interrupted changes, and makes the disks accessible. It precedes all other calls, and is
+    /// repeated regularly.
+    fn activate(&self, _host: ObjectId) -> StorageResult<PoolOwner> {
+        Ok(PoolOwner::ThisHost)
+    }
+
+    /// Measures the pool. An active local pool without a directory does no I/O for it.
     fn space(&self) -> StorageResult<PoolSpace>;
 
     /// Tests whether this host sees the locks of other hosts. Every host of a shared pool calls
@@ -164,7 +189,8 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
         self.list(folder)
     }
 
-    /// Returns the disk's virtual size, or `None` if it does not exist. It may be open.
+    /// Returns the disk's virtual size, or `None` if it does not exist. It may be open. A backend may
+    /// round every size up to its unit of allocation.
     fn size(&self, key: &PoolKey) -> StorageResult<Option<ByteCount>>;
 
     /// Whether the disk exists, even if it is corrupt.

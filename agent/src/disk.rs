@@ -30,7 +30,7 @@ pub(crate) const RETAINED: &str = "retained";
 const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Failure of an operation on an image or disk.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum StorageError {
     /// A temporary failure; retry later.
     #[error("{0}")]

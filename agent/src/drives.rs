@@ -1,11 +1,14 @@
-//! Checks the host's drives, RAID arrays and thin pools. It changes none of them.
+//! Checks the host's drives, RAID arrays and thin pools, and erases drives for a new pool.
 //!
-//! The agent may not open block devices. It asks `novacron-drives@.service`, which runs [`serve`].
+//! The agent lacks the privileges for a check. It asks `novacron-drives@.service`, which runs [`serve`].
 
 mod arrays;
+pub(crate) mod erase;
 mod listing;
 pub(crate) mod monitor;
 mod smart;
+pub(crate) mod writers;
+mod zpools;
 
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
@@ -14,7 +17,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Instant;
 
-use novacron_protocol::storage::drive::{DRIVE_TIMEOUT, Drive, DriveHealth, HostDrives};
+use novacron_protocol::storage::drive::{DRIVE_TIMEOUT, Drive, DriveHealth, HostDrives, ThinPool};
 
 use self::listing::ListedDrive;
 
@@ -45,6 +48,7 @@ pub fn serve() -> serde_json::Result<()> {
 enum CheckResult {
     Drive(usize, Drive),
     Mapper(io::Result<HostDrives>),
+    Zpools(io::Result<Vec<ThinPool>>),
 }
 
 /// Takes at most [`DRIVE_TIMEOUT`], unless `lsblk` hangs.
@@ -68,14 +72,19 @@ fn check(depth: CheckDepth) -> HostDrives {
             check_drive(listed, depth, |it| _ = results_tx.send(CheckResult::Drive(at, it)));
         });
     }
+    let zpools_tx = results_tx.clone();
+    thread::spawn(move || _ = zpools_tx.send(CheckResult::Zpools(zpools::space())));
     thread::spawn(move || _ = results_tx.send(CheckResult::Mapper(arrays::device_mapper())));
+    found.arrays.extend(zpools::health());
     let mut mapper = Err(io::ErrorKind::TimedOut.into());
+    let mut zpools = Err(io::ErrorKind::TimedOut.into());
     while let Ok(result) =
         results_rx.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
         match result {
             CheckResult::Drive(at, drive) => found.drives[at] = drive,
             CheckResult::Mapper(result) => mapper = result,
+            CheckResult::Zpools(result) => zpools = result,
         }
     }
     match mapper {
@@ -84,6 +93,10 @@ fn check(depth: CheckDepth) -> HostDrives {
             found.thin_pools = mapper.thin_pools;
         }
         Err(error) => found.errors.push(format!("cannot check the volumes of LVM: {error}")),
+    }
+    match zpools {
+        Ok(zpools) => found.thin_pools.extend(zpools),
+        Err(error) => found.errors.push(format!("cannot check the pools of ZFS: {error}")),
     }
     found
 }

@@ -19,7 +19,8 @@
 //! | [`storage`] | pools, VM files, volumes and the image cache |
 //! | [`network`] | the network service and its client |
 //! | [`hypervisor`] | the libvirt and simulated drivers |
-//! | [`backend`] | storage backends: directories and Ceph |
+//! | [`backend`] | storage backends: directories, LVM, ZFS and Ceph |
+//! | [`drives`] | the host's drives and their health |
 //! | [`disk`], [`files`] | qcow2 and file helpers |
 //! | `encryption` | encrypted directories |
 //! | [`blocking`], [`allocator`] | threads for blocking work; malloc tuning |

@@ -83,6 +83,9 @@ enum Command {
     /// Check this host's drives (internal to `novacron host disks`)
     #[command(hide = true)]
     CheckDrives,
+    /// Run LVM and ZFS for the agent (internal to storage pools)
+    #[command(hide = true)]
+    ManagePools,
 }
 
 #[derive(Subcommand)]
@@ -165,6 +168,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
         Command::ReadGuestFiles => Ok(novacron_guest_files::run_worker()?),
         Command::CheckDrives => Ok(novacron_agent::drives::serve()?),
+        Command::ManagePools => Ok(novacron_agent::backend::thin::service::serve()?),
         Command::Config(ConfigCommand::Check { config }) => {
             config.load()?;
             println!("{} is valid", config.path.display());

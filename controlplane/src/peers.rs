@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use novacron_controlplane_core::resources::host::Host;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::power::POWER_CALL_TIMEOUT;
-use novacron_protocol::storage::drive::DRIVE_TIMEOUT;
+use novacron_protocol::storage::drive::{DRIVE_TIMEOUT, FORMAT_TIMEOUT};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
@@ -129,6 +129,7 @@ impl PeerSessions {
             CallRequest::Screenshot { .. } => SCREENSHOT_TIMEOUT,
             // The agent may have to wait for a slow drive, and for the start of its service.
             CallRequest::Drives => DRIVE_TIMEOUT + CALL_TIMEOUT,
+            CallRequest::FormatDrives(_) => FORMAT_TIMEOUT + CALL_TIMEOUT,
             CallRequest::Power { .. } => POWER_CALL_TIMEOUT,
             _ => CALL_TIMEOUT,
         };

@@ -111,3 +111,21 @@ test("a host's page lists the drives that its agent finds", { tag: "@long" }, as
     await expect(admin.getByRole("cell", { name, exact: true }).first()).toBeVisible();
   }
 });
+
+test("an LVM pool is created, and offered for a host's drives", { tag: "@long" }, async ({ admin }) => {
+  const dialog = admin.getByRole("dialog");
+  await admin.goto("/pools");
+  await admin.getByRole("button", { name: "Create pool" }).click();
+  await dialog.getByLabel("Name").fill("thin");
+  await dialog.getByLabel("Type").selectOption("lvm-thin");
+  await dialog.getByLabel("Volume group").fill("novacron-missing");
+  await dialog.getByLabel("Thin pool", { exact: true }).fill("data");
+  await dialog.getByRole("button", { name: "Save" }).click();
+  await expect(admin.getByText("cannot use novacron-missing/data").first()).toBeVisible();
+  // The drives are those of the machine that runs the test, so none is formatted.
+  await admin.goto("/hosts/h1/drives");
+  await admin.getByRole("button", { name: "Format for a pool" }).click();
+  await expect(dialog.getByLabel("Pool", { exact: true })).toHaveValue("thin");
+  await admin.goto("/pools");
+  await remove(admin, "pool", "thin");
+});

@@ -96,6 +96,9 @@ systemd-tmpfiles --create novacron-controlplane.conf || :
 /usr/lib/systemd/system/novacron-files.socket
 /usr/lib/systemd/system/novacron-files@.service
 /usr/lib/systemd/system/novacron-network.service
+/usr/lib/systemd/system/novacron-pools.socket
+/usr/lib/systemd/system/novacron-pools@.service
+/usr/lib/udev/rules.d/57-novacron.rules
 /usr/lib/sysctl.d/10-novacron-agent.conf
 /usr/lib/tmpfiles.d/novacron-agent.conf
 /usr/share/bash-completion/completions/novacron-agent

@@ -209,6 +209,7 @@ crate::bounds! {
     } nested [backend];
     PoolBackend { monitors in Rbd: between(1, 7).format("host-port") } parsed {
         path in LocalDirectory: between(1, 256).pattern(syntax::POOL_PATH),
+        dataset in Zfs: between(1, 128).pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,62})*"),
     };
     RepositorySettings { projects: between(0, 256), verify_days: between(0, 366) } parsed {
         control_plane_key: syntax::ANY.format("age-recipient"),

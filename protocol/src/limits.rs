@@ -90,6 +90,8 @@ pub const TEXT_LEN_MAX: usize = 1024;
 
 /// Maximum length in bytes of a host's description of one kind of drive fault.
 pub const DRIVE_FAULT_LEN_MAX: usize = 256;
+/// Maximum number of drives from which a pool is made.
+pub const POOL_DRIVES_MAX: usize = 64;
 
 /// Maximum number of members, including learners.
 pub const MEMBERS_MAX: usize = 7;

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Installs a Debian release with its kernel, libvirt and QEMU, and prints the root directory. No setting
-# differs from the packages' defaults. Needs root; takes three minutes, and is cached for a week.
+# differs from the packages' defaults. Needs root; takes three minutes, or ten with ZFS, and is cached for a week.
 #
 #   debian-root.sh bookworm|trixie|sid
 set -euo pipefail
@@ -12,7 +12,9 @@ packages=(libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils ovmf 
 # Unstable is never booted. It only supplies the newest libvirt and QEMU.
 [ "$release" = sid ] || packages+=(linux-image-amd64 systemd-sysv dbus libpam-systemd udev kmod apparmor ifupdown
     openssh-server sudo iputils-ping nfs-common ceph-common qemu-block-extra dpkg-repack ipmitool nut-client tpm2-tools
-    fdisk lvm2 mdadm smartmontools)
+    fdisk lvm2 thin-provisioning-tools mdadm smartmontools)
+# ZFS is compiled during its installation, so only one release gets it.
+[ "$release" != trixie ] || packages+=(linux-headers-amd64 zfs-dkms zfsutils-linux virtiofsd)
 
 stamp=$root.packages
 if [ "$(cat "$stamp" 2>/dev/null)" != "${packages[*]}" ] || [ -n "$(find "$stamp" -mtime +7)" ]; then
@@ -23,7 +25,7 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "${packages[*]}" ] || [ -n "$(find "$stamp
     rm -rf --one-file-system "${root%/*}"
     mkdir -p "${root%/*}"
     # The index of unstable expires within a week, and a mirror may be older. Signatures are still checked.
-    mmdebstrap --variant=apt --aptopt='Acquire::Check-Valid-Until "false"' \
+    mmdebstrap --variant=apt --components=main,contrib --aptopt='Acquire::Check-Valid-Until "false"' \
         --include="${packages[*]}" "$release" "$root" "$mirror" >"$root.log" 2>&1 ||
         { tail -n 20 "$root.log" >&2; exit 1; }
     echo "${packages[*]}" >"$stamp"

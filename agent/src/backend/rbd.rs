@@ -7,7 +7,6 @@ mod command;
 mod image;
 mod pool;
 
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -79,7 +78,7 @@ impl RbdBackend {
         }
         let imported = self.build(&base, |draft| {
             draft.create(file.virtual_size)?;
-            convert(path, qemu_img::format_of(file), draft, &|| false)?;
+            qemu_img::fill(path, qemu_img::format_of(file), draft, &|| false)?;
             draft.add_snapshot(BASE_SNAPSHOT)
         });
         // The import also fails if another host finished first.
@@ -144,7 +143,7 @@ impl StorageBackend for RbdBackend {
         let ((source, format), image) = (from.qemu_name(), self.image(key));
         self.build(&image, |draft| {
             draft.create(size)?;
-            convert(source, format.as_str(), draft, observer)?;
+            qemu_img::fill(source, format.as_str(), draft, observer)?;
             // RBD cannot rename over an image. After a crash here, the caller still has `from`.
             image.remove()
         })
@@ -209,19 +208,6 @@ pub(super) fn locate(source: &NetworkSource) -> Option<DiskLocation> {
 /// Deletes this host's files about the storage pool `id`, if there are any.
 pub(super) fn forget(id: ObjectId) {
     RbdPool::forget(id);
-}
-
-/// Copies a disk into the new image `to`.
-fn convert(
-    from: impl AsRef<std::ffi::OsStr>,
-    format: &str,
-    to: &RbdImage,
-    observer: &dyn CopyObserver,
-) -> StorageResult<()> {
-    let mut command = Command::new("qemu-img");
-    // Without a cache, every write error reaches the exit status.
-    command.args(["convert", "-n", "--target-is-zero", "-W", "-t", "none", "-O", "raw"]);
-    qemu_img::convert(command.args(["-f", format]).arg(from).arg(to.qemu_name()), observer)
 }
 
 fn prefix(folder: &str) -> String {

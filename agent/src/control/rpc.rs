@@ -174,6 +174,17 @@ impl RpcHandler {
             }
             CallRequest::Power { ref bmc, action } => power::handle(bmc, action).await,
             CallRequest::Drives => CallResponse::Drives(Box::new(self.drives.list().await)),
+            CallRequest::FormatDrives(ref request) => {
+                let (dirs, request) = (Arc::clone(self.vms.dirs()), request.clone());
+                tracing::info!(pool = %request.pool, drives = ?request.drives, erase = ?request.erase, "formatting drives");
+                let rejected = |text| CallResponse::Rejected(CallRejection::Rejected(text));
+                match blocking::run_long(move || dirs.format(&request)).await {
+                    Ok(done) => {
+                        done.map_or_else(|it| rejected(it.to_string()), |()| CallResponse::Done)
+                    }
+                    Err(error) => rejected(error.to_string()),
+                }
+            }
             CallRequest::ShutDownHost => power::shut_down().await,
             CallRequest::HostState => self.host_state().await,
             CallRequest::Snapshots { vm } => {

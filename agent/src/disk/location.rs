@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::link::{self, DiskFormat};
-use super::native::NativeDisk;
+use super::native::{NativeDisk, NativeSource};
 use super::{StorageError, StorageResult};
 
 /// Where QEMU finds a disk.
@@ -31,6 +31,14 @@ impl DiskLocation {
         match self {
             Self::File(_) => None,
             Self::Native(disk) => Some(&**disk),
+        }
+    }
+
+    /// Returns the disk's path, if it is a block device.
+    pub fn device(&self) -> Option<&Path> {
+        match self.native()?.source() {
+            NativeSource::Device(path) => Some(path),
+            NativeSource::Network(_) => None,
         }
     }
 

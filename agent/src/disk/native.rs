@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 
 use novacron_protocol::{ByteCount, ObjectId, VmId};
 
@@ -17,27 +18,30 @@ pub(crate) const RUNTIME_DIR: &str = "/run/novacron/ceph";
 /// The methods that return a result block, and fail as those of a
 /// [backend](crate::backend::StorageBackend) do.
 pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
-    /// The id of the storage pool, and the disk's name in it.
+    /// The id of the storage pool, and the disk's name in it. A block device has a nil id and its path.
     fn identity(&self) -> (ObjectId, &str);
 
     /// Returns the file name with which QEMU's tools open the disk.
     fn qemu_name(&self) -> String;
 
     /// Describes the disk to libvirt.
-    fn source(&self) -> NetworkSource;
+    fn source(&self) -> NativeSource<'_>;
 
-    /// Returns the value of the libvirt secret that [`Self::source`] names.
-    fn secret(&self) -> StorageResult<Vec<u8>>;
+    /// Returns the value of the libvirt secret that a [`NetworkSource`] names.
+    fn secret(&self) -> StorageResult<Vec<u8>> {
+        Ok(Vec::new())
+    }
 
     /// Returns the virtual size.
     fn size(&self) -> StorageResult<ByteCount>;
 
-    /// Grows the virtual size to at least `size`.
+    /// Grows the virtual size to at least `size`. A block device may be open.
     fn grow(&self, size: ByteCount) -> StorageResult<()>;
 
     /// Returns the names of the snapshots, which are none if the disk is missing.
     fn snapshots(&self) -> StorageResult<Vec<String>>;
 
+    /// Takes a snapshot. A block device may be open.
     fn add_snapshot(&self, name: &str) -> StorageResult<()>;
 
     /// Restores the content and size of a snapshot. No guest may have the disk open.
@@ -47,8 +51,24 @@ pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
     fn remove_snapshot(&self, name: &str) -> StorageResult<()>;
 
     /// Takes a step of fencing for `disks`, the names of all disks of `vm` in this disk's pool. Fails if
-    /// a later `epoch` has claimed the VM. Idempotent.
-    fn fence(&self, step: FenceStep, vm: VmId, epoch: u64, disks: &[&str]) -> StorageResult<()>;
+    /// a later `epoch` has claimed the VM. Idempotent. A disk that only one host sees needs none.
+    fn fence(
+        &self,
+        _step: FenceStep,
+        _vm: VmId,
+        _epoch: u64,
+        _disks: &[&str],
+    ) -> StorageResult<()> {
+        Ok(())
+    }
+}
+
+/// How QEMU reaches a native disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NativeSource<'a> {
+    /// A block device of the host.
+    Device(&'a Path),
+    Network(NetworkSource),
 }
 
 /// The steps by which a host becomes the only writer of a VM's disks.

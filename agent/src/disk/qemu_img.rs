@@ -13,6 +13,7 @@ use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_qcow2::DiskSummary;
 
 use crate::disk::link::{self, DiskFormat};
+use crate::disk::native::NativeDisk;
 use crate::disk::progress::CopyObserver;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, GRANULARITY_BYTES};
 use crate::disk::tuning::OVERLAY_OPTIONS;
@@ -63,6 +64,19 @@ pub fn copy(
     convert(command.arg(from).arg(to), observer)?;
     files::restrict_access(to);
     Ok(())
+}
+
+/// Copies the disk `from` of `format` into the new native disk `to`, which reads as zeros.
+pub(crate) fn fill(
+    from: impl AsRef<OsStr>,
+    format: &str,
+    to: &dyn NativeDisk,
+    observer: &dyn CopyObserver,
+) -> StorageResult<()> {
+    let mut command = Command::new("qemu-img");
+    // Without a cache, every write error reaches the exit status.
+    command.args(["convert", "-n", "--target-is-zero", "-W", "-t", "none", "-O", "raw"]);
+    convert(command.args(["-f", format]).arg(from).arg(to.qemu_name()), observer)
 }
 
 /// Whether a guest has the disk at `path` open. An unreadable disk is assumed to be open.
@@ -377,7 +391,7 @@ pub(crate) fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> Sto
 }
 
 /// Runs the `qemu-img convert` that `command` describes, and reports its progress.
-pub(crate) fn convert(command: &mut Command, observer: &dyn CopyObserver) -> StorageResult<()> {
+fn convert(command: &mut Command, observer: &dyn CopyObserver) -> StorageResult<()> {
     let follow = |output: &[u8]| {
         // Each report has the form `(12.50/100%)`.
         let output = String::from_utf8_lossy(output);

@@ -425,7 +425,8 @@ fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, boot: 
             let mut kind =
                 vec![("name", "qemu"), ("type", disk.format.as_str()), cache, ("discard", "unmap")];
             kind.extend(spec.pauses_on_read_error.then_some(("rerror_policy", "stop")));
-            // A guest that another host has fenced must pause instead of serving its clients.
+            // A guest that another host has fenced must pause instead of serving its clients. A full
+            // thin pool can also report a plain I/O error.
             kind.extend(disk.location.native().map(|_| ("error_policy", "stop")));
             tuning::render_disk_driver(xml, disk, spec, &kind);
             disk.pci_slot

@@ -455,7 +455,8 @@ impl SnapshotDriver for Libvirt {
 
     fn take(&self, vm: VmId, name: &Name) -> HypervisorResult<()> {
         self.call(|connection| {
-            let taken = connection.take_snapshot(vm, &domain_xml::snapshot(name));
+            let taken =
+                connection.take_snapshot(vm, &domain_xml::snapshot(name), &self.copy_pauses);
             // QEMU pauses the guest while it saves the memory.
             connection.sync_clock(vm);
             taken

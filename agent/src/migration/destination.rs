@@ -216,6 +216,19 @@ impl MigrationDestination {
                     None => unavailable(UNEXPECTED),
                 }
             }
+            CallRequest::GrowDisks { vm, attempt, ref sizes } => {
+                match self.awaited(from(vm, attempt)).await {
+                    Some((desired, gate)) => {
+                        let (vms, sizes) = (self.vms.clone(), sizes.clone());
+                        let grow = move || {
+                            vms.grow_to_rounded_sizes(&desired, &sizes).map_err(io::Error::other)
+                        };
+                        let grown = blocking::run_long(move || gate.write(grow)).await;
+                        done(grown.map_err(io::Error::other).flatten())
+                    }
+                    None => unavailable(UNEXPECTED),
+                }
+            }
             CallRequest::BandwidthProbe => {
                 while call.body().chunk().await?.is_some() {}
                 CallResponse::Done

@@ -71,8 +71,10 @@ impl MigrationSource {
         let (vms, desired) = (self.vms.clone(), desired.clone());
         let disk_bytes = blocking::run(move || {
             let disks = vms.disks(&desired)?.into_iter().filter(|disk| !disk.backend.is_shared());
-            let sizes =
-                disks.filter_map(|it| it.location().resolve().0.file().map(allocated_bytes));
+            // All of a block device is read.
+            let sizes = disks.map(|it| {
+                it.location().resolve().0.file().map_or_else(|| it.occupied().0, allocated_bytes)
+            });
             Ok::<_, StorageError>(ByteCount(sizes.sum()))
         });
         (memory, disk_bytes.await.unwrap_or_default())

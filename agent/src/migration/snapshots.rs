@@ -149,6 +149,12 @@ impl OutgoingSnapshots {
         if self.mentions("snapshot='external'") {
             return Err(io::Error::other("the VM has external snapshots; delete them with virsh"));
         }
+        let mut devices = self.route.copied_disks().filter_map(|disk| disk.location.device());
+        if devices.any(|device| self.mentions(&device.to_string_lossy())) {
+            return Err(io::Error::other(
+                "snapshots in an LVM or ZFS pool cannot migrate; delete them first",
+            ));
+        }
         let mut disks = Vec::new();
         for disk in self.route.copied_disks().filter(|disk| disk.format == DiskFormat::Qcow2) {
             let Some(file) = disk.location.file() else { continue };

@@ -234,9 +234,10 @@ impl MigrationSource {
         let vm = desired.id;
         let (vms, images, wanted) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
         let resolved = blocking::run(move || {
-            vms.disks(&wanted).and_then(|_| vms.domain_spec(&wanted, &images))
+            vms.oversized_disks(&wanted)
+                .and_then(|sizes| Ok((sizes, vms.domain_spec(&wanted, &images)?)))
         });
-        let spec = resolved.await.map_err(|error| error.to_string())?;
+        let (sizes, spec) = resolved.await.map_err(|error| error.to_string())?;
         let session = self.dial_destination(desired, to).await?;
         let id = Uuid::new_v4().as_u128();
         let io = |error: std::io::Error| format!("cannot open a migration socket: {error}");
@@ -254,6 +255,13 @@ impl MigrationSource {
         );
         *transfer = announced;
         let offer = response?;
+        if !sizes.is_empty() {
+            grow_destination_disks(
+                &session,
+                CallRequest::GrowDisks { vm, attempt: to.attempt, sizes },
+            )
+            .await?;
+        }
         self.send_nvram(vm, to, &session).await?;
         let links = self.vms.linked_disk_paths(desired).map_err(|error| error.to_string())?;
         let dir = socket_dir.dir().to_owned();
@@ -614,6 +622,18 @@ impl MigrationSource {
         }
         Err(reason)
     }
+}
+
+async fn grow_destination_disks(session: &Session, request: CallRequest) -> Result<(), String> {
+    let sent =
+        session.call_with_body(TrafficClass::Migration, &request, &[][..], PREPARE_TIMEOUT).await;
+    let cause = match sent {
+        Ok((CallResponse::Done, _)) => return Ok(()),
+        Ok((CallResponse::Rejected(rejection), _)) => rejection.to_string(),
+        Ok(_) => "unexpected response".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(format!("cannot grow the disks on the destination: {cause}"))
 }
 
 /// Waits until the migration destination is prepared, which may include downloading the VM's image.

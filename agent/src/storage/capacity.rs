@@ -112,7 +112,12 @@ fn measure(files: &VmFiles, migration_cache: &Path) -> io::Result<DiskCapacity> 
         );
         Some(((*name).clone(), PoolCapacity { file_system: *number, disk: disk.ok()? }))
     };
-    let rooms = pools.iter().zip(&numbers).filter_map(room).collect();
+    let unused_numbers = numbers.iter().max().map_or(1, |last| last + 1)..;
+    let others = dirs.device_pool_space().into_iter().zip(unused_numbers);
+    let others = others.map(|((name, space), file_system)| {
+        (name, PoolCapacity { file_system, disk: space.capacity })
+    });
+    let rooms = pools.iter().zip(&numbers).filter_map(room).chain(others).collect();
     Ok(DiskCapacity { disk, pools: rooms, encryption: files.encryption_report() })
 }
 

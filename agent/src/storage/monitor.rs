@@ -27,8 +27,8 @@ use crate::disk::{StorageError, StorageResult};
 
 /// Interval between checks of a directory.
 const DIRECTORY_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between checks of a Ceph pool, each of which starts a process.
-const CEPH_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks of any other pool, each of which starts a process.
+const COMMAND_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a pool whose check has not returned is reported as hung.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(40);
 /// The pause between two measurements of a pool is this many times the duration of one.
@@ -113,7 +113,7 @@ impl Drop for PoolMonitor {
 impl PoolWorker {
     async fn run(self: Arc<Self>) {
         let DesiredPool { name, backend, .. } = self.desired.borrow().clone();
-        let interval = backend.path().map_or(CEPH_INTERVAL, |_| trash::DIRECTORY_INTERVAL);
+        let interval = backend.path().map_or(COMMAND_INTERVAL, |_| trash::DIRECTORY_INTERVAL);
         let trash = self.copier.vms.trash().clone().maintain(Some(name), interval);
         if backend.is_shared() {
             tokio::join!(
@@ -123,6 +123,8 @@ impl PoolWorker {
                 self.remove(),
                 self.save_states()
             );
+        } else if backend.path().is_none() {
+            tokio::join!(self.check(), trash, self.remove());
         } else {
             tokio::join!(self.check(), trash);
         }
@@ -217,13 +219,14 @@ impl PoolWorker {
         }
     }
 
-    /// Removes the disks of deleted VMs and unused base images, if this host is the manager.
+    /// Removes the disks of deleted VMs and unused base images, unless another host manages the pool.
     async fn remove(&self) {
         let mut desired_rx = self.desired.subscribe();
         let mut next_collection = Instant::now() + COLLECT_INTERVAL;
         let mut outcomes: BTreeMap<VmId, StorageResult<()>> = BTreeMap::new();
         loop {
-            let DesiredPool { name, removals, is_manager, .. } = self.desired.borrow().clone();
+            let DesiredPool { name, removals, is_manager, backend, .. } =
+                self.desired.borrow().clone();
             outcomes.retain(|vm, _| removals.iter().any(|removal| removal.vm == *vm));
             for removal in removals {
                 let (vm, mut is_done) = (removal.vm, false);
@@ -243,7 +246,7 @@ impl PoolWorker {
                 }
                 outcomes.insert(vm, outcome);
             }
-            if is_manager && Instant::now() >= next_collection {
+            if (is_manager || !backend.is_shared()) && Instant::now() >= next_collection {
                 next_collection = Instant::now() + COLLECT_INTERVAL;
                 let collected = self.on_thread(|DiskCopier { vms, .. }, pool| {
                     vms.dirs().require(Some(&pool.name))?.remove_unused_bases()
@@ -289,7 +292,7 @@ impl PoolWorker {
 /// Waits until the next check is due or the pool's desired state changes.
 async fn pause(desired_rx: &mut watch::Receiver<DesiredPool>) {
     let is_directory = desired_rx.borrow().backend.path().is_some();
-    let interval = if is_directory { DIRECTORY_INTERVAL } else { CEPH_INTERVAL };
+    let interval = if is_directory { DIRECTORY_INTERVAL } else { COMMAND_INTERVAL };
     let _ = timeout(interval, desired_rx.changed()).await;
 }
 

@@ -15,7 +15,10 @@ use std::{io, iter, thread};
 
 use identity::LocalDirs;
 pub(crate) use identity::{PoolFault, token_key};
-use novacron_protocol::storage::pool::{DesiredPool, DiskCache, LockSupport};
+use novacron_protocol::storage::drive::FormatDrives;
+use novacron_protocol::storage::pool::{
+    DesiredPool, DiskCache, LockSupport, PoolFeature, PoolSpace,
+};
 use novacron_protocol::{Name, ObjectId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -68,6 +71,7 @@ impl HostPool {
                 .verify(dir, &*backend)
                 .inspect(|()| _ = encryption::unlock(dir))
                 .map(|()| None),
+            None if !backend.is_shared() => local.activate(&self.desired, &*backend).map(|()| None),
             _ => identity::verify_shared(&self.desired, &*backend).map(Some),
         }
     }
@@ -154,6 +158,37 @@ impl StoragePools {
         pool.is_some_and(|name| self.get(name).is_ok_and(|it| it.desired.backend.is_shared()))
     }
 
+    /// Whether the backend of `pool` has `feature`. True for an unknown pool. Does no I/O.
+    pub(crate) fn supports(&self, pool: &Name, feature: PoolFeature) -> bool {
+        self.get(pool).map_or(true, |it| it.desired.backend.supports(feature))
+    }
+
+    /// Returns the pool for temporary files about a disk in `pool`: that pool, if it is a local directory.
+    pub(crate) fn for_files<'a>(&self, pool: Option<&'a Name>) -> Option<&'a Name> {
+        let has_none = |it: Arc<HostPool>| {
+            it.desired.backend.is_shared() || it.desired.backend.path().is_none()
+        };
+        pool.filter(|name| !self.get(name).is_ok_and(has_none))
+    }
+
+    /// Returns the space of the usable local pools that are no directories. Does no I/O.
+    pub(crate) fn device_pool_space(&self) -> Vec<(Name, PoolSpace)> {
+        let usable = Vec::from_iter(self.mounted.borrow().iter().flatten().cloned());
+        let space = |name: Name| {
+            let pool = self
+                .get(&name)
+                .ok()
+                .filter(|it| it.dir().is_none() && it.checked.lock().is_some())?;
+            Some((name, pool.backend.as_ref().ok()?.space().ok()?))
+        };
+        usable.into_iter().filter_map(space).collect()
+    }
+
+    /// Makes the storage of a pool from drives.
+    pub(crate) fn format(&self, request: &FormatDrives) -> StorageResult<()> {
+        backend::thin::format(&self.get(&request.pool)?.desired.backend, request)
+    }
+
     /// Returns the cache mode that `pool` sets for its disks. Does no I/O.
     pub(crate) fn cache(&self, pool: Option<&Name>) -> DiskCache {
         pool.and_then(|name| self.get(name).ok()).map(|pool| pool.desired.cache).unwrap_or_default()
@@ -197,7 +232,7 @@ impl StoragePools {
         if pool.desired.backend.is_shared() && pool.desired.token.is_none() {
             return Err(StorageError::Unavailable(format!("pool {name} is not initialised yet")));
         }
-        // Checking Ceph takes a process, and unlike a mount it cannot be replaced unnoticed.
+        // Checking other backends takes a process, and unlike a mount they cannot be replaced unnoticed.
         let known = pool.checked.lock().clone().filter(|_| pool.dir().is_none());
         match known.unwrap_or_else(|| self.verify(&pool)) {
             Ok(_) => pool.backend.clone(),
@@ -211,7 +246,7 @@ impl StoragePools {
     /// As for [`Self::require`], and if the pool is not a directory.
     pub fn require_mounted(&self, pool: Option<&Name>) -> StorageResult<PathBuf> {
         let dir = self.require(pool)?.dir().map(Path::to_owned);
-        dir.ok_or_else(|| StorageError::Refused("a Ceph pool cannot hold files".to_owned()))
+        dir.ok_or_else(|| StorageError::Refused("only a directory pool can hold files".to_owned()))
     }
 
     /// Returns the disk `key` in `pool`. Fails like [`Self::require`].

@@ -326,7 +326,7 @@ fn refresh(backend: &dyn StorageBackend, known: &mut PoolTrash) -> StorageResult
 /// Returns how much space the pool lacks to have its reserve.
 fn shortage(backend: &dyn StorageBackend) -> StorageResult<ByteCount> {
     let Some(dir) = backend.dir() else {
-        // Many hosts write to Ceph, and it is measured less often.
+        // Such a pool is measured less often.
         let space = backend.space()?;
         return Ok(ByteCount(space.capacity.0 / 10).saturating_sub(space.free));
     };
@@ -338,7 +338,10 @@ fn shortage(backend: &dyn StorageBackend) -> StorageResult<ByteCount> {
 }
 
 fn is_full(backend: &dyn StorageBackend) -> bool {
-    backend.dir().is_some_and(|dir| free_in(dir).is_ok_and(|free| free < FULL_BYTES))
+    match backend.dir() {
+        Some(dir) => free_in(dir).is_ok_and(|free| free < FULL_BYTES),
+        None => !backend.is_shared() && backend.space().is_ok_and(|it| it.free.0 < FULL_BYTES),
+    }
 }
 
 #[cfg(test)]

@@ -7,11 +7,13 @@ use serde::{Deserialize, Serialize};
 use strum::Display;
 use utoipa::ToSchema;
 
-use crate::ByteCount;
-use crate::limits::DRIVE_FAULT_LEN_MAX;
+use crate::limits::{DRIVE_FAULT_LEN_MAX, POOL_DRIVES_MAX};
+use crate::{ByteCount, Name};
 
 /// Time after which a host stops waiting for a drive.
 pub const DRIVE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time after which a host stops waiting for [`FormatDrives`].
+pub const FORMAT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Use of a thin pool's data or metadata, in percent, from which it counts as filling.
 const FILLING_PERCENT: u64 = 80;
 /// The same for a pool that counts as full.
@@ -21,9 +23,9 @@ const FULL_PERCENT: u64 = 95;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostDrives {
     pub drives: Vec<Drive>,
-    /// The software RAID arrays of md and LVM.
+    /// The software RAID arrays of md and LVM, and the pools of ZFS.
     pub arrays: Vec<RaidArray>,
-    /// The active thin pools of LVM.
+    /// The active thin pools of LVM, and the pools of ZFS.
     pub thin_pools: Vec<ThinPool>,
     /// Why some of the above may be missing.
     pub errors: Vec<String>,
@@ -83,7 +85,7 @@ pub enum DriveHealth {
 pub struct RaidArray {
     /// Such as `md0`, or `vg-root` for the logical volume `vg/root`.
     pub name: String,
-    /// Such as `raid1`; `null` if the array has not started.
+    /// Such as `raid1` or `zfs`; `null` if the array has not started.
     pub level: Option<String>,
     pub state: ArrayState,
 }
@@ -134,6 +136,66 @@ impl ThinPoolState {
             FILLING_PERCENT.. => Self::Filling,
             _ => Self::Healthy,
         }
+    }
+}
+
+/// A request to make the storage of an LVM-thin or ZFS pool on one host, from whole drives.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FormatDrives {
+    pub pool: Name,
+    /// The name or serial number of each drive.
+    pub drives: Vec<String>,
+    /// The default is `none` for one drive, `mirror` for an even number, and otherwise `parity`.
+    #[serde(default)]
+    pub redundancy: Option<Redundancy>,
+    /// Confirms the loss of the data on drives that have signatures. Each entry is a drive's serial
+    /// number, or its name if it has none.
+    #[serde(default)]
+    pub erase: Vec<String>,
+}
+
+crate::impl_tagged!(FormatDrives);
+
+/// How a pool survives the failure of drives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display, ToSchema)]
+#[derive(strum::EnumString)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub enum Redundancy {
+    /// The pool is lost with any of its drives.
+    None,
+    /// RAID 1 or 10. One drive of each pair may fail.
+    Mirror,
+    /// RAID 5 or RAID-Z1. One drive may fail.
+    Parity,
+    /// RAID 6 or RAID-Z2. Two drives may fail.
+    DoubleParity,
+}
+
+impl FormatDrives {
+    /// Returns the redundancy with its default applied.
+    pub fn redundancy(&self) -> Redundancy {
+        self.redundancy.unwrap_or(match self.drives.len() {
+            1 => Redundancy::None,
+            count if count % 2 == 0 => Redundancy::Mirror,
+            _ => Redundancy::Parity,
+        })
+    }
+
+    /// Returns the first invalid field, and what is wrong with it.
+    pub fn first_error(&self) -> Option<(&'static str, String)> {
+        let count = self.drives.len();
+        if !(1..=POOL_DRIVES_MAX).contains(&count) {
+            return Some(("drives", format!("must have 1 to {POOL_DRIVES_MAX} entries")));
+        }
+        let needed = match self.redundancy() {
+            Redundancy::Mirror if count % 2 == 1 => "an even number of",
+            Redundancy::Parity if count < 3 => "at least 3",
+            Redundancy::DoubleParity if count < 5 => "at least 5",
+            _ => return None,
+        };
+        Some(("redundancy", format!("`{}` needs {needed} drives", self.redundancy())))
     }
 }
 

@@ -39,12 +39,58 @@ pub enum PoolBackend {
         /// The Ceph user, without `client.`.
         user: LocalName,
     },
+    /// Thin volumes in a separate LVM thin pool on each host.
+    LvmThin { volume_group: LocalName, thin_pool: LocalName },
+    /// Sparse volumes (zvols) in a separate ZFS dataset on each host.
+    Zfs {
+        /// Such as `tank/vms`.
+        dataset: String,
+    },
+}
+
+/// Something that only some backends can do. `Display` describes it for users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumIter)]
+pub enum PoolFeature {
+    #[strum(to_string = "Migration copies no disk, and failover needs no replica")]
+    Sharing,
+    #[strum(to_string = "Replicas on other hosts")]
+    Replicas,
+    #[strum(to_string = "Encryption")]
+    Encryption,
+    #[strum(to_string = "Snapshots include the memory")]
+    MemorySnapshots,
+    #[strum(to_string = "A VM with snapshots can migrate")]
+    MigratingSnapshots,
+    #[strum(to_string = "Backups read only the changes, also after the VM was off")]
+    PersistentBitmaps,
+    #[strum(to_string = "A VM runs while it is restored")]
+    LiveRestore,
+    #[strum(to_string = "A stopped VM is cloned without a copy")]
+    InstantClones,
 }
 
 impl PoolBackend {
+    pub const fn supports(&self, feature: PoolFeature) -> bool {
+        use PoolFeature as F;
+        match self {
+            Self::LocalDirectory { .. } => !matches!(feature, F::Sharing | F::InstantClones),
+            Self::SharedDirectory { .. } => matches!(
+                feature,
+                F::Sharing | F::MemorySnapshots | F::MigratingSnapshots | F::PersistentBitmaps
+            ),
+            Self::Rbd { .. } => matches!(feature, F::Sharing | F::MigratingSnapshots),
+            Self::LvmThin { .. } | Self::Zfs { .. } => matches!(feature, F::InstantClones),
+        }
+    }
+
     /// Whether all hosts of the pool see the same disks.
     pub const fn is_shared(&self) -> bool {
-        !matches!(self, Self::LocalDirectory { .. })
+        self.supports(PoolFeature::Sharing)
+    }
+
+    /// Whether the pool can be made from [drives](super::drive::FormatDrives).
+    pub const fn is_made_of_drives(&self) -> bool {
+        matches!(self, Self::LvmThin { .. } | Self::Zfs { .. })
     }
 
     /// Whether the storage itself cuts off a previous host. Otherwise only file locks do.
@@ -58,10 +104,10 @@ impl PoolBackend {
     }
 
     /// Identifies the storage, leaving out the addresses that lead to it, which may change.
-    pub fn location(&self) -> (&'static str, &str) {
+    pub fn location(&self) -> (&'static str, String) {
         match self {
-            Self::LocalDirectory { path } | Self::SharedDirectory { path } => (self.kind(), path),
-            Self::Rbd { pool, .. } => (self.kind(), pool.as_str()),
+            Self::Rbd { pool, .. } => (self.kind(), pool.to_string()),
+            _ => (self.kind(), self.to_string()),
         }
     }
 
@@ -70,11 +116,11 @@ impl PoolBackend {
         self.into()
     }
 
-    /// The pool's directory; `None` for Ceph.
+    /// The pool's directory, if its disks are files.
     pub fn path(&self) -> Option<&str> {
         match self {
             Self::LocalDirectory { path } | Self::SharedDirectory { path } => Some(path),
-            Self::Rbd { .. } => None,
+            Self::Rbd { .. } | Self::LvmThin { .. } | Self::Zfs { .. } => None,
         }
     }
 }
@@ -84,6 +130,8 @@ impl fmt::Display for PoolBackend {
         match self {
             Self::LocalDirectory { path } | Self::SharedDirectory { path } => f.write_str(path),
             Self::Rbd { monitors, pool, user } => write!(f, "{user}@{}/{pool}", monitors.join(",")),
+            Self::LvmThin { volume_group, thin_pool } => write!(f, "{volume_group}/{thin_pool}"),
+            Self::Zfs { dataset } => f.write_str(dataset),
         }
     }
 }
@@ -147,7 +195,20 @@ impl PoolSettings {
                 && parts.split('/').all(|it| !matches!(it, "" | "." | ".."))
         };
         let are_monitors = |all: &Vec<String>| all.iter().all(|it| is_monitor(it));
+        let location = self.backend.to_string();
         let checks = [
+            (
+                // The device mapper doubles each hyphen, and allows 127 bytes with the volume's name.
+                !matches!(self.backend, PoolBackend::LvmThin { .. })
+                    || location.len() + location.matches('-').count() <= 64,
+                "backend/thin_pool",
+                "must have at most 63 characters together with the volume group; a hyphen counts twice",
+            ),
+            (
+                !matches!(self.backend, PoolBackend::Zfs { .. }) || is_dataset(&location),
+                "backend/dataset",
+                "must be a dataset of at most 128 letters, digits and `/._-`, such as `tank/vms`",
+            ),
             (self.cache != DiskCache::Unsafe, "cache", "can be `unsafe` only for single disks"),
             (
                 path.is_none_or(is_path),
@@ -195,6 +256,10 @@ impl PoolSettings {
 fn is_plain(text: &str, len_max: usize, others: &str) -> bool {
     (1..=len_max).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+}
+
+fn is_dataset(text: &str) -> bool {
+    is_plain(text, 128, "/._-") && text.split('/').all(|part| part.parse::<LocalName>().is_ok())
 }
 
 fn is_monitor(text: &str) -> bool {
@@ -398,6 +463,11 @@ mod tests {
         assert!(is_valid(shared("/mnt/nfs-1/")));
         for path in ["", "/", "mnt", "/mnt/../etc", "/mnt//a", "/mnt/a,b"] {
             assert!(!is_valid(shared(path)), "{path}");
+        }
+        let zfs = |dataset: &str| PoolBackend::Zfs { dataset: dataset.to_owned() };
+        assert!(is_valid(zfs("tank")) && is_valid(zfs("rpool/data/vms")));
+        for dataset in ["", "/tank", "tank/", "-r", "tank/..", "tank@old", "tank/a b"] {
+            assert!(!is_valid(zfs(dataset)), "{dataset}");
         }
     }
 

@@ -74,7 +74,7 @@ authority! {
         Relay => Members, "Encrypted packets to and from a host to which it migrates or replicates a VM";
         UnlockKey => Hosts, "The key that unlocks it, which the other hosts of its site keep";
         ScheduleRuns => Members, "The scheduled runs of VMs that have been on it";
-        PrepareMigration | ConfirmMigration | ConsoleHistory | Nvram | SnapshotData | MigrationCache | CacheExtension
+        PrepareMigration | ConfirmMigration | ConsoleHistory | Nvram | GrowDisks | SnapshotData | MigrationCache | CacheExtension
             | MemoryConsumed | MultifdConsumed | AwaitTransfer => Hosts, "The VM that it is migrating to that host";
         MigrationSocket | DeduplicatedSocket => Hosts,
             "The disks, memory and virtual hardware of the VM that it is migrating to that host";
@@ -86,6 +86,6 @@ authority! {
             | AuditProgress | AuditBlock | Federation | Upgrade | InjectFault | Maintenance | HostState | Domains | Adopt
             | Volume | Snapshots | Console | ConsoleTail | Screenshot | Guest | GuestAccess | Export | Migration
             | ProbeMigration | BackupFiles | BackupProgress | CopyProgress | Power | ShutDownHost | Relayed
-            | Forward | SiteQueue | Drives => Nobody, "Nothing";
+            | Forward | SiteQueue | Drives | FormatDrives => Nobody, "Nothing";
     }
 }

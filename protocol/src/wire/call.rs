@@ -225,6 +225,11 @@ pub enum CallRequest {
     SiteQueue { site: String },
     /// Asks an agent to check its host's drives now.
     Drives,
+    /// Asks an agent to make the storage of one of its pools. The response is `Done`.
+    FormatDrives(Box<crate::storage::drive::FormatDrives>),
+    /// Asks the migration destination to grow the disks that are larger than their spec says, because
+    /// a pool has rounded their size up. The root disk has no name.
+    GrowDisks { vm: VmId, attempt: u32, sizes: Vec<(Option<crate::Name>, crate::ByteCount)> },
 }
 
 /// Whether a migration destination is ready to receive a VM.

@@ -122,6 +122,28 @@ fn host_authority_reference_lists_every_message() {
     );
 }
 
+#[test]
+fn pool_types_reference_lists_every_feature() {
+    use novacron_protocol::storage::pool::{PoolBackend, PoolFeature};
+    use strum::IntoEnumIterator as _;
+
+    let backends: [PoolBackend; 5] = serde_json::from_value(serde_json::json!([
+        { "kind": "local-directory", "path": "a" },
+        { "kind": "lvm-thin", "volume_group": "a", "thin_pool": "a" },
+        { "kind": "zfs", "dataset": "a" },
+        { "kind": "shared-directory", "path": "a" },
+        { "kind": "rbd", "monitors": [], "pool": "a", "user": "a" },
+    ]))
+    .unwrap();
+    let rows = PoolFeature::iter().map(|feature| {
+        let cells = backends.each_ref().map(|it| if it.supports(feature) { "yes" } else { "no" });
+        format!("| {feature} | {} |\n", cells.join(" | "))
+    });
+    let kinds = backends.each_ref().map(|it| format!("`{}`", it.kind())).join(" | ");
+    let header = format!("| Feature | {kinds} |\n{}|\n", "|---".repeat(backends.len() + 1));
+    check_table("pool-types.md", &header, rows);
+}
+
 /// Checks that the reference page `name` ends with the table of `header` and `rows`.
 fn check_table(name: &str, header: &str, rows: impl Iterator<Item = String>) {
     let path = format!("{}/../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));

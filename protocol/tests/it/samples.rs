@@ -619,6 +619,15 @@ samples!(request: CallRequest {
         CallRequest::ShareUplink { site: "shop".to_owned(), class: TransferClass::Replica, vm: vm() },
     "site-queue": CallRequest::SiteQueue { .. } => CallRequest::SiteQueue { site: "shop".to_owned() },
     "drives": CallRequest::Drives => CallRequest::Drives,
+    "format-drives": CallRequest::FormatDrives(_) =>
+        CallRequest::FormatDrives(Box::new(novacron_protocol::storage::drive::FormatDrives {
+            pool: "fast".parse().unwrap(),
+            drives: vec!["sdb".to_owned()],
+            redundancy: None,
+            erase: vec!["S123".to_owned()],
+        })),
+    "grow-disks": CallRequest::GrowDisks { .. } =>
+        CallRequest::GrowDisks { vm: vm(), attempt: 3, sizes: vec![(None, ByteCount::mib(4))] },
     "relayed": CallRequest::Relayed => CallRequest::Relayed,
     "forward": CallRequest::Forward { .. } => CallRequest::Forward { host: host(), request: vec![1] },
     "repository-key": CallRequest::RepositoryKey { .. } =>

@@ -11,7 +11,7 @@ use serde_json::Value;
 use self::fencing::PoolFence;
 use super::command::{CephCommand, optional};
 use super::pool::{RbdPool, record_object};
-use crate::disk::native::{FenceStep, NativeDisk, NetworkSource};
+use crate::disk::native::{FenceStep, NativeDisk, NativeSource, NetworkSource};
 use crate::disk::{StorageError, StorageResult};
 
 /// The name of RBD in libvirt.
@@ -144,15 +144,15 @@ impl NativeDisk for RbdImage {
         (self.pool.id, &self.name)
     }
 
-    fn source(&self) -> NetworkSource {
-        NetworkSource {
+    fn source(&self) -> NativeSource<'_> {
+        NativeSource::Network(NetworkSource {
             protocol: PROTOCOL.to_owned(),
             name: self.to_string(),
             hosts: self.pool.monitors.clone(),
             user: self.pool.user.clone(),
             secret_type: "ceph".to_owned(),
             secret: self.pool.id,
-        }
+        })
     }
 
     fn secret(&self) -> StorageResult<Vec<u8>> {

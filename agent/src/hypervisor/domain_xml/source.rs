@@ -6,22 +6,26 @@ use roxmltree::{Document, Node};
 
 use crate::backend;
 use crate::disk::DiskLocation;
-use crate::disk::native::{NativeDisk, NetworkSource};
+use crate::disk::native::{NativeDisk, NativeSource, NetworkSource};
 use crate::hypervisor::DomainDisk;
 use crate::hypervisor::xml::{XmlWriter, element};
 
 /// Returns the `type` attribute of the `disk` element.
-pub(crate) const fn disk_type(location: &DiskLocation) -> &'static str {
-    match location {
-        DiskLocation::File(_) => "file",
-        DiskLocation::Native(_) => "network",
+pub(crate) fn disk_type(location: &DiskLocation) -> &'static str {
+    match location.native().map(NativeDisk::source) {
+        None => "file",
+        Some(NativeSource::Device(_)) => "block",
+        Some(NativeSource::Network(_)) => "network",
     }
 }
 
 /// Writes the element. libvirt must not change the owner of a shared file.
 pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, disk: &DomainDisk) {
     let DomainDisk { location, is_shared, .. } = disk;
-    let Some(source) = location.native().map(NativeDisk::source) else {
+    if let Some(device) = location.device() {
+        return xml.empty("source", &[("dev", &device.to_string_lossy())]);
+    }
+    let Some(NativeSource::Network(source)) = location.native().map(NativeDisk::source) else {
         let file = location.to_string();
         if !is_shared {
             return xml.empty("source", &[("file", &file)]);
@@ -44,23 +48,26 @@ pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, disk: &DomainDisk) {
     xml.close("source");
 }
 
-/// Returns the source of a `disk` or `mirror` element. A native disk lacks its hosts, so it can
+/// Returns the source of a `disk` or `mirror` element. A network disk lacks its hosts, so it can
 /// be compared and operated on, but not rendered.
 pub(crate) fn of_node(disk: Node<'_, '_>) -> Option<DiskLocation> {
     let source = element(disk, "source")?;
+    if let Some(device) = source.attribute("dev") {
+        return backend::locate(&NativeSource::Device(Path::new(device)));
+    }
     let Some(protocol) = source.attribute("protocol") else {
         return source.attribute("file").map(|file| DiskLocation::File(file.into()));
     };
     let auth = element(source, "auth").or_else(|| element(disk, "auth"))?;
     let secret = element(auth, "secret")?;
-    backend::locate(&NetworkSource {
+    backend::locate(&NativeSource::Network(NetworkSource {
         protocol: protocol.to_owned(),
         name: source.attribute("name")?.to_owned(),
         hosts: Vec::new(),
         user: auth.attribute("username")?.to_owned(),
         secret_type: secret.attribute("type")?.to_owned(),
         secret: secret.attribute("uuid")?.parse().ok()?,
-    })
+    }))
 }
 
 /// Returns the file of a `disk` element, if it was rendered as shared.
@@ -92,7 +99,8 @@ mod tests {
             secret_type: "ceph".to_owned(),
             secret: "0191e7a0-0000-7000-8000-000000000009".parse().unwrap(),
         };
-        let (location, mut spec) = (backend::locate(&source).unwrap(), domain_spec(77));
+        let (location, mut spec) =
+            (backend::locate(&NativeSource::Network(source)).unwrap(), domain_spec(77));
         spec.disks = vec![DomainDisk::writable(location.clone())];
         let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
         let xml = domain_xml::render(&spec, DomainType::Test);

@@ -8,6 +8,7 @@ use roxmltree::Node;
 use super::hardware::{attributes, copy, plain};
 use super::{DefinitionUse, IncomingDomain, IncomingError, Result, not_in_spec};
 use crate::disk::DiskLocation;
+use crate::disk::native::NativeSource;
 use crate::hypervisor::domain_xml::{self, source};
 use crate::hypervisor::xml::{XmlWriter, element, elements};
 use crate::hypervisor::{DiskKind, DomainDisk, NicLink};
@@ -111,12 +112,15 @@ impl IncomingDomain {
 
     /// Finds this host's counterpart of a disk. A disk has the same file name in every pool.
     fn writable_disk(&self, node: Node<'_, '_>, usage: DefinitionUse) -> Result<DomainDisk> {
-        let native = element(node, "source").and_then(|it| it.attribute("name"));
+        let source = |name| element(node, "source").and_then(|it| it.attribute(name));
         let is_same = |disk: &&DomainDisk| match &disk.location {
             DiskLocation::File(path) => {
                 path.file_name().and_then(|it| it.to_str()) == file_name(node)
             }
-            DiskLocation::Native(disk) => Some(disk.source().name.as_str()) == native,
+            DiskLocation::Native(disk) => match disk.source() {
+                NativeSource::Device(path) => source("dev").map(Path::new) == Some(path),
+                NativeSource::Network(own) => source("name") == Some(own.name.as_str()),
+            },
         };
         let own =
             self.spec.disks.iter().filter(|disk| disk.kind == DiskKind::Writable).find(is_same);

@@ -9,15 +9,15 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use novacron_protocol::LocalName;
 use novacron_protocol::vm::DiskBus;
+use novacron_protocol::{ByteCount, LocalName};
 use virt::domain::Domain;
 use virt::error::Error;
 use virt::sys;
 
 use super::connection::Connection;
 use super::{CallError, CallResult, backup, ownership, replaced};
-use crate::disk::{DiskLocation, qemu_img};
+use crate::disk::{DiskLocation, StorageResult, qemu_img};
 use crate::hypervisor::domain_xml::{self, source};
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
@@ -168,6 +168,8 @@ fn adjust_disks(
                 note(limits_field, throttle::set(domain, target, live, disk.limits));
                 let Some(size) = disk.size else { continue };
                 if domain.block_info(target, 0)?.capacity < size.0 {
+                    let size = grow_device(&disk.location, size)
+                        .map_err(|error| CallError::Refused(format!("{field}: {error}")))?;
                     let bytes = sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES;
                     let resize = || domain.block_resize(target, size.0, bytes).map(drop);
                     let mut resized = resize();
@@ -189,6 +191,15 @@ fn adjust_disks(
         }
     }
     Ok(!await_detached(domain, &detached)?)
+}
+
+/// Grows `disk` to at least `size` if it is a block device, which QEMU cannot do. Returns the size that
+/// QEMU must be told.
+pub(super) fn grow_device(disk: &DiskLocation, size: ByteCount) -> StorageResult<ByteCount> {
+    match disk.native().filter(|_| disk.device().is_some()) {
+        Some(device) => device.grow(size).and_then(|()| device.size()),
+        None => Ok(size),
+    }
 }
 
 /// Plugs a `device` without an address into a free root port, or else into the bridge.

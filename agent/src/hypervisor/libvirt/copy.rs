@@ -19,7 +19,7 @@ use virt::domain::{Domain, DomainState};
 use virt::error::{Error, ErrorNumber};
 use virt::sys;
 
-use super::adjust::{attribute, disks};
+use super::adjust::{attribute, disks, grow_device};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::{CallError, CallResult, ownership};
@@ -56,7 +56,7 @@ impl CopyPauses {
     }
 
     /// Runs `work` with the guest paused.
-    fn while_paused(
+    pub(super) fn while_paused(
         &self,
         vm: VmId,
         domain: &Domain,
@@ -110,6 +110,7 @@ impl Connection {
         QemuMonitor(&domain).activate_disks()?;
         let mirror =
             Mirror { domain: &domain, disk: target_of(&domain, &copy.from)?, copy, observer };
+        mirror.match_sizes()?;
         mirror.start(vm, pauses)?;
         mirror.await_ready()?;
         self.record_writers(vm)?;
@@ -142,6 +143,17 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
+    /// Grows the guest's disk if the pool has made the copy larger. QEMU mirrors only equal sizes.
+    fn match_sizes(&self) -> CallResult<()> {
+        let (DiskCopy { from, to, .. }, target) = (self.copy, self.disk.to_string_lossy());
+        let size = to.size()?;
+        if self.domain.block_info(&target, 0)?.capacity < size.0 {
+            let size = grow_device(from, size)?;
+            self.domain.block_resize(&target, size.0, sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES)?;
+        }
+        Ok(())
+    }
+
     /// Starts the job, with the precautions that QEMU needs to miss no data.
     fn start(&self, vm: VmId, pauses: &CopyPauses) -> CallResult<()> {
         let (domain, DiskCopy { to, base, .. }) = (self.domain, self.copy);

@@ -1,4 +1,4 @@
-//! Gives QEMU access to [native disks](NativeDisk): libvirt secrets, and the steps of fencing.
+//! Gives QEMU access to [native disks](NativeDisk) on a network: libvirt secrets, and the steps of fencing.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,7 +10,7 @@ use virt::sys;
 use super::connection::Connection;
 use super::{CallError, CallResult, ownership};
 use crate::disk::DiskLocation;
-use crate::disk::native::{self, FenceStep, NativeDisk, NetworkSource, RUNTIME_DIR};
+use crate::disk::native::{self, FenceStep, NativeDisk, NativeSource, NetworkSource, RUNTIME_DIR};
 use crate::files::{self, Fsync};
 use crate::hypervisor::domain_xml::source;
 
@@ -39,7 +39,10 @@ impl Connection {
     /// Gives libvirt the keys for `disks`. It keeps them only in memory, and never reveals them.
     pub(super) fn define_secrets(&self, disks: &[DiskLocation]) -> CallResult<()> {
         for disk in natives(disks) {
-            let NetworkSource { secret, secret_type, .. } = disk.source();
+            let NativeSource::Network(NetworkSource { secret, secret_type, .. }) = disk.source()
+            else {
+                continue;
+            };
             let xml = format!(
                 "<secret ephemeral='yes' private='yes'><uuid>{secret}</uuid>\
                  <usage type='{secret_type}'><name>novacron-{secret}</name></usage></secret>"
@@ -103,7 +106,7 @@ fn failed(error: io::Error) -> CallError {
 }
 
 fn natives(disks: &[DiskLocation]) -> impl Iterator<Item = &dyn NativeDisk> {
-    disks.iter().filter_map(DiskLocation::native)
+    disks.iter().filter(|disk| disk.device().is_none()).filter_map(DiskLocation::native)
 }
 
 fn runtime_file(vm: VmId, extension: &str) -> PathBuf {

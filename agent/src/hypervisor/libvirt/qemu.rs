@@ -122,12 +122,14 @@ impl QemuMonitor<'_> {
         Ok(())
     }
 
-    /// Atomically takes an internal snapshot of the domain's `count` writable disks.
+    /// Atomically takes an internal snapshot of the domain's `count` writable disks that are no block devices.
     pub(super) fn snapshot_disks(&self, name: &str, count: usize) -> CallResult<()> {
         // A raw node passes the request on to its RBD image. The UEFI variable store is no disk.
         let is_supported = |node: &BlockNode| {
             ["qcow2", "raw", "rbd"].contains(&node.drv.as_str())
                 && !node.node_name.starts_with("libvirt-pflash")
+                && !(node.drv == "raw"
+                    && node.image["filename"].as_str().is_some_and(|it| it.starts_with("/dev/")))
         };
         let action = |node: BlockNode| {
             let data = json!({ "device": node.node_name, "name": name });

@@ -17,6 +17,7 @@ use virt::sys;
 
 use super::adjust::{attribute, configured_memory_kib, disks};
 use super::connection::Connection;
+use super::copy::CopyPauses;
 use super::{CallError, CallResult, network};
 use crate::disk::{DiskLocation, free_in};
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION, source};
@@ -79,7 +80,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn take_snapshot(&self, vm: VmId, xml: &str) -> CallResult<()> {
+    pub(super) fn take_snapshot(&self, vm: VmId, xml: &str, pauses: &CopyPauses) -> CallResult<()> {
         let (domain, name) = (self.domain(vm)?, leaf(xml, "name"));
         if find(&domain, name).is_ok() {
             return Err(CallError::Refused(format!("snapshot {name} already exists")));
@@ -94,7 +95,8 @@ impl Connection {
             return Err(CallError::Refused(why.to_owned()));
         }
         // Check this before any file is opened as qcow2, because the guest controls a raw file.
-        let mut own_files = own().filter(|disk| !disk.contains(" protocol='"));
+        let mut own_files =
+            own().filter(|disk| source::of_disk(disk).is_none_or(|it| it.file().is_some()));
         if let Some(raw) = own_files.find(|disk| attribute(disk, "driver", "type") == Some("raw")) {
             let disk = attribute(raw, "target", "dev").unwrap_or_default();
             let why = format!("disk {disk} is raw; migrate or clone the VM to convert it to qcow2");
@@ -108,7 +110,7 @@ impl Connection {
             return Err(CallError::Refused(why));
         }
         if has_native(&locations) {
-            return disk_only::take(&domain, name, &locations);
+            return disk_only::take((vm, &domain), name, &locations, pauses);
         }
         let create = || domain.create_snapshot_xml(xml, 0).map(drop);
         let mut created = create();
@@ -123,7 +125,8 @@ impl Connection {
         if error.code() == ErrorNumber::OperationUnsupported.into()
             && error.message().contains("pflash")
         {
-            return qcow2_files(&now).and_then(|_| disk_only::take(&domain, name, &locations));
+            return qcow2_files(&now)
+                .and_then(|_| disk_only::take((vm, &domain), name, &locations, pauses));
         }
         // QEMU reports a full disk only as a generic I/O error.
         let is_full = |file: &Path| free_in(file).is_ok_and(|free| free < FULL_BYTES);

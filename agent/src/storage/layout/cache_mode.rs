@@ -42,6 +42,9 @@ impl VmFiles {
             Some(_) => self.dirs.disk(pool, token_key())?.location(),
             None => self.of(vm.id).join(POOLS).into(),
         };
+        if neighbour.device().is_some() {
+            return Ok(DiskCache::None);
+        }
         // QEMU opens a backing image in the mode of its overlay.
         let is_direct = neighbour.file().is_some_and(allows_direct_io)
             && vm.boot_disk().is_none_or(|image| allows_direct_io(&images.path(image.digest)));

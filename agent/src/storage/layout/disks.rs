@@ -5,12 +5,15 @@ use std::path::{Path, PathBuf};
 use novacron_agent_core::disks;
 use novacron_protocol::vm::{DataDisk, DiskOrigin};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{Name, VmId};
+use novacron_protocol::{ByteCount, Name, VmId};
 
 use super::{DISK, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
 use crate::backend::{CachedImage, PoolDisk, PoolKey};
 use crate::disk::{StorageError, StorageResult};
 use crate::storage::images::ImageStore;
+
+/// The most by which a migration source can make a disk larger than its spec says.
+const ROUNDING_MAX: ByteCount = ByteCount::gib(1);
 
 /// Source and destination of one disk copy.
 #[derive(Debug, Clone)]
@@ -153,6 +156,46 @@ impl VmFiles {
                 Err(_) if is_link(&stored) => {}
                 grown => grown?,
             }
+        }
+        Ok(())
+    }
+
+    /// Lists the local disks of `vm` that are larger than its spec says, with their sizes. A pool that
+    /// they are or were in has rounded them up.
+    pub(crate) fn oversized_disks(
+        &self,
+        vm: &DesiredVm,
+    ) -> StorageResult<Vec<(Option<Name>, ByteCount)>> {
+        let mut sizes = Vec::new();
+        for stored in
+            self.disks(vm)?.into_iter().filter(|it| !it.backend.is_shared() && !is_link(it))
+        {
+            let size = stored
+                .size()?
+                .filter(|size| *size > wanted_size(vm, &stored).round_up(ByteCount::SECTOR));
+            sizes.extend(size.map(|size| (stored.name, size)));
+        }
+        Ok(sizes)
+    }
+
+    /// Grows the empty disks of an incoming VM to the `sizes` of [`Self::oversized_disks`] on its source.
+    pub(crate) fn grow_to_rounded_sizes(
+        &self,
+        vm: &DesiredVm,
+        sizes: &[(Option<Name>, ByteCount)],
+    ) -> StorageResult<()> {
+        for stored in self.disks(vm)?.into_iter().filter(|it| !it.backend.is_shared()) {
+            let Some((_, size)) = sizes.iter().find(|(name, _)| *name == stored.name) else {
+                continue;
+            };
+            if *size > wanted_size(vm, &stored) + ROUNDING_MAX {
+                let text = format!(
+                    "disk {} has {size}, which is more than its spec says",
+                    stored.name_or_root()
+                );
+                return Err(StorageError::Refused(text));
+            }
+            stored.backend.grow(&stored.key, *size)?;
         }
         Ok(())
     }
@@ -331,6 +374,12 @@ impl VmFiles {
         });
         Ok(disks)
     }
+}
+
+/// Returns the size with which the disk `stored` of `vm` is created.
+fn wanted_size(vm: &DesiredVm, stored: &PoolDisk) -> ByteCount {
+    let data = vm.spec.disks.iter().find(|data| is_stored_as(data, stored)).map(|data| data.size);
+    data.or(vm.spec.disk).or(vm.boot_disk().map(|image| image.virtual_size)).unwrap_or_default()
 }
 
 pub(super) fn is_stored_as(data: &DataDisk, stored: &PoolDisk) -> bool {

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use novacron_protocol::VmId;
 use novacron_protocol::storage::encryption::EncryptionReport;
+use novacron_protocol::storage::pool::PoolFeature;
 use novacron_protocol::wire::desired::DesiredVm;
+use novacron_protocol::{Name, VmId};
 
 use super::firmware::LIBVIRT_DIR;
 use super::replicas::{REPLICAS, vms_in};
@@ -27,10 +28,13 @@ impl VmFiles {
                 dir.display()
             )));
         }
-        match pools_in(vm).into_iter().find(|pool| self.dirs.is_shared(Some(pool))) {
-            Some(pool) if encryption::is_required(vm.id) => {
-                Err(StorageError::Refused(format!("cannot encrypt the VM: pool {pool} is shared")))
-            }
+        match pools_in(vm)
+            .into_iter()
+            .find(|pool| !self.dirs.supports(pool, PoolFeature::Encryption))
+        {
+            Some(pool) if encryption::is_required(vm.id) => Err(StorageError::Refused(format!(
+                "cannot encrypt the VM: pool {pool} is not a local directory"
+            ))),
             _ => Ok(()),
         }
     }
@@ -92,7 +96,9 @@ impl VmFiles {
                 };
             }
         }
-        report.vms.retain(|vm| !plain.contains(vm));
+        let can_encrypt = |pool: &Name| self.dirs.supports(pool, PoolFeature::Encryption);
+        let has_plain_pool = |vm| self.pools_of(vm).is_ok_and(|all| !all.iter().all(can_encrypt));
+        report.vms.retain(|vm| !plain.contains(vm) && !has_plain_pool(*vm));
         report
     }
 

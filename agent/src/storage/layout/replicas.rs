@@ -83,7 +83,7 @@ impl VmFiles {
                 let text = format!("the VM has no disk {} yet", from.location());
                 return Err(StorageError::Unavailable(text));
             }
-            let pool = from.pool.as_ref().filter(|_| !from.backend.is_shared());
+            let pool = self.dirs.for_files(from.pool.as_ref());
             make_dir(&self.subdir(subdir, pool)?.join(vm.id.to_string())).map_err(disk)?;
             let key = PoolKey::new(format!("{subdir}/{}", vm.id), &from.key.file);
             let to = self.dirs.disk(pool, key)?;

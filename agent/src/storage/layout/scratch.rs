@@ -83,7 +83,7 @@ impl VmFiles {
         pool: Option<&Name>,
         size_bytes: u64,
     ) -> StorageResult<PathBuf> {
-        let pool = pool.filter(|_| !self.dirs.is_shared(pool));
+        let pool = self.dirs.for_files(pool);
         let dir = self.dirs.require_mounted(pool)?.join(SCRATCH).join(vm.to_string());
         make_dir(&self.scratch_dir(vm)).and_then(|()| make_dir(&dir)).map_err(disk)?;
         let path = dir.join(Uuid::new_v4().simple().to_string());

@@ -18,7 +18,7 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use crate::backend::{PoolKey, StorageBackend};
+use crate::backend::{PoolKey, PoolOwner, StorageBackend};
 use crate::disk::StorageError;
 use crate::files::{self, Fsync};
 
@@ -115,6 +115,19 @@ impl LocalDirs {
             dir.display(),
             backend.locate(&token_key())
         );
+        Err(PoolFault { health: PoolHealth::Mismatched, message })
+    }
+
+    /// Like [`Self::verify`], for a local pool that is no directory.
+    pub(super) fn activate(
+        &self,
+        desired: &DesiredPool,
+        backend: &dyn StorageBackend,
+    ) -> Result<(), PoolFault> {
+        let own = self.token().map_err(unusable(&self.data_dir))?;
+        let PoolOwner::OtherHost { release } = backend.activate(own)? else { return Ok(()) };
+        let message =
+            format!("another host uses {}. If it is gone, run: {release}", desired.backend);
         Err(PoolFault { health: PoolHealth::Mismatched, message })
     }
 

@@ -53,6 +53,14 @@ impl StorageReader {
                 self.usage.lock().disk_used = ByteCount(size.saturating_sub(avail));
             }
         }
+        for (name, space) in self.pools.device_pool_space() {
+            readings.gauge("novacron_host_pool_avail_bytes", &[name.as_str()], space.free.0 as f64);
+            readings.gauge(
+                "novacron_host_pool_size_bytes",
+                &[name.as_str()],
+                space.capacity.0 as f64,
+            );
+        }
         readings
     }
 }

@@ -4,9 +4,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use novacron_api::host::HostView;
 use novacron_api::pool::StoragePoolView;
 use novacron_api::resource::ResourceManifest;
-use novacron_client::{Client, JsonResponse};
+use novacron_client::{ApiRequest, Client, JsonResponse};
+use novacron_protocol::storage::drive::{FORMAT_TIMEOUT, FormatDrives, Redundancy};
 use novacron_protocol::storage::pool::{
     DiskCache, PoolBackend, PoolHealth, PoolSecret, PoolSettings, PoolState,
 };
@@ -28,9 +30,16 @@ pub(crate) enum PoolCommand {
     /// Create a pool and wait until the hosts have checked it
     #[command(after_help = "Examples:
   novacron pool create fast --dir /var/lib/novacron/pools/fast --host-label disk=nvme
+  novacron pool create local --lvm-thin novacron/data
+  novacron pool create tank --zfs tank/vms
   novacron pool create nfs --shared /var/lib/novacron/pools/nfs
   novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key")]
     Create(Box<CreateArgs>),
+    /// Make the storage of an LVM-thin or ZFS pool on one host, from whole drives
+    #[command(after_help = "Examples:
+  novacron pool format local --host h1 --drive sdb --drive sdc
+  novacron pool format tank --host h1 --drive nvme1n1 --erase S5GXNF0R123456")]
+    Format(FormatArgs),
     /// Change a pool's hosts, projects, overcommit, cache mode or Ceph credentials
     Edit(Box<EditArgs>),
     /// List pools
@@ -58,12 +67,43 @@ pub(crate) struct CreateArgs {
     /// Use this directory, which all hosts have mounted from the same storage
     #[arg(long, value_name = "DIR", group = "backend")]
     shared: Option<String>,
+    /// Use this LVM thin pool, which is separate on each host
+    #[arg(long, value_name = "VG/POOL", group = "backend", value_parser = parse_lvm_thin)]
+    lvm_thin: Option<PoolBackend>,
+    /// Use this ZFS dataset, which is separate on each host
+    #[arg(long, value_name = "DATASET", group = "backend")]
+    zfs: Option<String>,
     /// Use this Ceph pool
     #[arg(long, value_name = "CEPH_POOL", group = "backend")]
     #[arg(requires_all = ["monitors", "user", "key_file"])]
     rbd: Option<LocalName>,
     #[command(flatten)]
     settings: SettingsArgs,
+}
+
+fn parse_lvm_thin(text: &str) -> Result<PoolBackend, String> {
+    let (group, pool) = text.split_once('/').ok_or("must have the form VG/POOL")?;
+    let parse = |name: &str| name.parse::<LocalName>().map_err(|error| error.to_string());
+    Ok(PoolBackend::LvmThin { volume_group: parse(group)?, thin_pool: parse(pool)? })
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct FormatArgs {
+    /// Name or ID of the pool
+    pool: String,
+    /// Format drives of this host
+    #[arg(long)]
+    host: String,
+    /// Use the drive with this name or serial number, as `host disks` lists it (repeatable)
+    #[arg(long = "drive", value_name = "DRIVE", required = true)]
+    drives: Vec<String>,
+    /// Survive failed drives this way: none, mirror, parity or double-parity [default: none for one
+    /// drive, mirror for an even number, otherwise parity]
+    #[arg(long, value_name = "KIND")]
+    redundancy: Option<Redundancy>,
+    /// Destroy the data on the drive with this serial number, or this name if it has none (repeatable)
+    #[arg(long, value_name = "SERIAL")]
+    erase: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -144,6 +184,7 @@ impl SettingsArgs {
 pub(crate) fn run(invocation: &Invocation, command: PoolCommand) -> CliResult {
     match command {
         PoolCommand::Create(args) => create(invocation, *args),
+        PoolCommand::Format(args) => format(invocation, args),
         PoolCommand::Edit(args) => edit(invocation, *args),
         PoolCommand::List => resource::list(invocation, "", list),
         PoolCommand::Show { pool } => resource::show(invocation, &pool, show),
@@ -152,26 +193,62 @@ pub(crate) fn run(invocation: &Invocation, command: PoolCommand) -> CliResult {
 }
 
 fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
-    let CreateArgs { name, local_dir, shared, rbd, settings } = args;
-    let backend = match (rbd.zip(settings.user.clone()), shared) {
-        (Some((pool, user)), _) => PoolBackend::Rbd { monitors: Vec::new(), pool, user },
-        (None, Some(path)) => PoolBackend::SharedDirectory { path },
-        (None, None) => PoolBackend::LocalDirectory { path: local_dir.unwrap_or_default() },
-    };
+    let CreateArgs { name, local_dir, shared, lvm_thin, zfs, rbd, settings } = args;
+    let rbd = rbd.zip(settings.user.clone());
+    let backend = lvm_thin
+        .or(zfs.map(|dataset| PoolBackend::Zfs { dataset }))
+        .or(rbd.map(|(pool, user)| PoolBackend::Rbd { monitors: Vec::new(), pool, user }))
+        .or(shared.map(|path| PoolBackend::SharedDirectory { path }))
+        .unwrap_or(PoolBackend::LocalDirectory { path: local_dir.unwrap_or_default() });
     let manifest = ResourceManifest::new(name.clone(), settings.apply(PoolSettings::new(backend))?);
     let client = invocation.client()?;
     let pool = await_check(client, client.post("/pools", &manifest)?)?;
     let StoragePoolView { hosts, hosts_ready, problems, .. } = &pool.view;
     let problems: Vec<String> =
         problems.iter().map(|it| format!("host {}: {}", it.host.name, it.message)).collect();
-    if let (0, Some(first)) = (*hosts_ready, problems.first()) {
+    // The storage of such a pool is normally made afterwards.
+    let awaits_drives = manifest.spec.backend.is_made_of_drives() && !problems.is_empty();
+    if let (0, Some(first), false) = (*hosts_ready, problems.first(), awaits_drives) {
         let error =
             CliError::new(format!("pool {name} is created, but no host can use it: {first}"));
         return Err(error.hint(format!("the hosts keep trying; see `novacron pool show {name}`")));
     }
     output::warn(problems);
-    let text = format!("pool {name} is created; {hosts_ready} of {hosts} host(s) can use it\n");
+    let mut text = format!("pool {name} is created; {hosts_ready} of {hosts} host(s) can use it\n");
+    if awaits_drives {
+        text += &format!(
+            "make its storage with `novacron pool format {name} --host HOST --drive DRIVE`\n"
+        );
+    }
     invocation.output.print(&pool.value, text)
+}
+
+fn format(invocation: &Invocation, args: FormatArgs) -> CliResult {
+    let (client, FormatArgs { drives, redundancy, erase, .. }) = (invocation.client()?, &args);
+    let pool = resolve::find::<StoragePoolView>(client, &args.pool)?.view.meta;
+    let host = resolve::find::<HostView>(client, &args.host)?.view.meta;
+    let (drives, redundancy, erase) = (drives.clone(), *redundancy, erase.clone());
+    let body = FormatDrives { pool: pool.name.clone(), drives, redundancy, erase };
+    let request = ApiRequest::post_json(&format!("/hosts/{}/disks/format", host.id), &body);
+    client.execute(&request.extend_timeout(FORMAT_TIMEOUT))?;
+    let started = Instant::now();
+    loop {
+        let found = client.get::<StoragePoolView>(&format!("/pools/{}", pool.id))?;
+        match found.view.problems.iter().find(|it| it.host.id == host.id) {
+            Some(_) if started.elapsed() < CHECK_TIMEOUT => thread::sleep(10 * POLL_INTERVAL),
+            Some(problem) => {
+                return Err(CliError::new(format!(
+                    "the drives are formatted, but host {} cannot use pool {}: {}",
+                    host.name, pool.name, problem.message
+                )));
+            }
+            None => {
+                let (pool, host, redundancy) = (pool.name, host.name, body.redundancy());
+                let text = format!("host {host} has pool {pool}, with redundancy {redundancy}\n");
+                return invocation.output.print(&found.value, text);
+            }
+        }
+    }
 }
 
 /// Waits a limited time for the hosts to check a new pool, before which they cannot use it.

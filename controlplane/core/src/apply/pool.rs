@@ -74,7 +74,7 @@ impl Transaction<'_> {
             most_beside(&settings.host_labels, others().map(|it| &it.spec.settings.host_labels));
         check_limit(count, POOLS_MAX, "pools that one site can have")?;
         let mut others = others();
-        match others.find(|other| directories_overlap(settings, &other.spec.settings)) {
+        match others.find(|other| locations_overlap(settings, &other.spec.settings)) {
             Some(other) => Err(conflict!(
                 "cannot use {} for pool {}: {other} is in {}",
                 settings.backend,
@@ -225,11 +225,13 @@ fn removal_from(vm: &Vm, pool: &Name, size: ByteCount) -> PendingRemoval {
     PendingRemoval { request, kept: size.saturating_sub(freed) }
 }
 
-/// Whether one host could have both pools, with one's directory inside the other's.
-fn directories_overlap(a: &PoolSettings, b: &PoolSettings) -> bool {
+/// Whether one host could have both pools, with one's directory inside the other's, or on one thin pool
+/// or dataset.
+fn locations_overlap(a: &PoolSettings, b: &PoolSettings) -> bool {
     let excludes =
         |(key, value): (&str, &str)| b.host_labels.value(key).is_some_and(|it| it != value);
     let paths = a.backend.path().map(Path::new).zip(b.backend.path().map(Path::new));
-    paths.is_some_and(|(a, b)| a.starts_with(b) || b.starts_with(a))
+    let is_same = !a.backend.is_shared() && a.backend == b.backend;
+    (is_same || paths.is_some_and(|(a, b)| a.starts_with(b) || b.starts_with(a)))
         && !a.host_labels.iter().any(excludes)
 }

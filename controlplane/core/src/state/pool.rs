@@ -4,7 +4,7 @@
 //! on a host, when the VM is placed.
 
 use novacron_protocol::limits::{DISK_REMOVALS_MAX, VMS_MAX};
-use novacron_protocol::storage::pool::{DesiredPool, PoolHealth, PoolState};
+use novacron_protocol::storage::pool::{DesiredPool, PoolFeature, PoolHealth, PoolState};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId, VolumeId};
 
@@ -32,6 +32,16 @@ impl State {
     /// Whether `pool` is shared. `None`, a host's default location, is not.
     pub fn is_shared_pool(&self, pool: Option<&Name>) -> bool {
         pool.and_then(|name| self.pool(name)).is_some_and(StoragePool::is_shared)
+    }
+
+    /// Finds one of `pools` whose backend lacks `feature`.
+    pub(crate) fn pool_without<'a>(
+        &self,
+        feature: PoolFeature,
+        pools: impl Iterator<Item = Option<&'a Name>>,
+    ) -> Option<&StoragePool> {
+        let mut pools = pools.filter_map(|name| self.pool(name?));
+        pools.find(|pool| !pool.spec.settings.backend.supports(feature))
     }
 
     /// Whether any disk of `vm` is in a shared pool.

@@ -36,6 +36,7 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![power::get_power, power::set_power].map(power::for_writers))
         .with(routes![revoke::revoke].map(|it| it.needs(Verb::Delete, AccessKind::Hosts)))
         .with(routes![domain::list, drives::list])
+        .with(routes![drives::format].map(|it| it.needs(Verb::Write, AccessKind::Pools)))
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }
 

@@ -2,7 +2,9 @@
 
 import { type Schema, useApi } from "~/api";
 import { formatBytes, MISSING } from "~/lib/format";
-import { EmptyState, Loaded, Meter, Notice, Section, StateBadge, Table, type Tone } from "~/ui";
+import { useDialog } from "~/pages/access/shared";
+import { Button, EmptyState, Loaded, Meter, Notice, Section, StateBadge, Table, type Tone } from "~/ui";
+import { FormatDialog } from "./FormatDialog";
 
 type State = Schema<"DriveHealth"> | Schema<"ArrayState"> | Schema<"ThinPoolState">;
 
@@ -65,7 +67,7 @@ function ThinPoolTable({ pools }: { pools: Schema<"ThinPool">[] }) {
       label="Thin pools"
       rows={pools}
       rowKey={(it) => it.name}
-      empty={<EmptyState title="No LVM thin pools" />}
+      empty={<EmptyState title="No LVM thin pools or ZFS pools" />}
       columns={[
         { header: "Name", cell: (it) => it.name },
         { header: "State", cell: (it) => badge(it.state) },
@@ -90,6 +92,7 @@ export function HostDrives({ host }: { host: Schema<"HostView"> }) {
   // A check reads every drive, so events do not repeat it.
   const options = { enabled, live: [] };
   const query = useApi("/api/v1/hosts/{host}/disks", { path: { host: host.id } }, options);
+  const { dialog, open, close } = useDialog();
   if (!enabled) return <EmptyState title="Only a connected host can list its drives" />;
   return (
     <Loaded query={query}>
@@ -100,8 +103,21 @@ export function HostDrives({ host }: { host: Schema<"HostView"> }) {
               {errors.join("; ")}
             </Notice>
           )}
-          <Section title="Drives">
+          <Section
+            title="Drives"
+            actions={
+              <Button
+                needs={["write", "pools"]}
+                onClick={() =>
+                  open(<FormatDialog {...{ host, drives }} onDone={() => query.refetch()} onClose={close} />)
+                }
+              >
+                Format for a pool
+              </Button>
+            }
+          >
             <DriveTable drives={drives} />
+            {dialog}
           </Section>
           <Section title="RAID arrays">
             <Table

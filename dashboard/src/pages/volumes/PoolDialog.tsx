@@ -13,34 +13,43 @@ export const BACKENDS: Record<Backend["kind"], string> = {
   "shared-directory": "Shared directory",
   rbd: "Ceph RBD",
   "local-directory": "Local directory",
+  "lvm-thin": "LVM thin pool",
+  zfs: "ZFS",
 };
 
 const CACHE_MODES = ["auto", "none", "writeback", "writethrough", "directsync"];
 
-const blank = (kind: Backend["kind"]): Backend =>
-  kind === "rbd" ? { kind, monitors: [], pool: "", user: "" } : { kind, path: "" };
+const FROM_DRIVES = "If a host lacks it, format drives on that host's page afterwards";
+
+function blank(kind: Backend["kind"]): Backend {
+  if (kind === "rbd") return { kind, monitors: [], pool: "", user: "" };
+  if (kind === "lvm-thin") return { kind, volume_group: "", thin_pool: "" };
+  return kind === "zfs" ? { kind, dataset: "" } : { kind, path: "" };
+}
 
 type BackendProps = { value: Backend; onChange: (to: Backend) => void; exists: boolean };
 
 function BackendFields({ value, onChange, exists }: BackendProps) {
-  if (value.kind !== "rbd")
-    return (
-      <TextField
-        label="Path"
-        name="/spec/backend/path"
-        hint="Mount the storage there on each host first"
-        required
-        disabled={exists}
-        value={value.path}
-        onChange={(path) => onChange({ ...value, path })}
-      />
-    );
-  const bind = (key: "pool" | "user") => ({
+  const bind = (key: string, text: string) => ({
     name: `/spec/backend/${key}`,
     required: true,
-    value: value[key],
+    disabled: exists && key !== "user",
+    value: text,
     onChange: (text: string) => onChange({ ...value, [key]: text }),
   });
+  if (value.kind === "zfs")
+    return <TextField label="Dataset" hint={FROM_DRIVES} {...bind("dataset", value.dataset)} />;
+  if (value.kind === "lvm-thin")
+    return (
+      <>
+        <TextField label="Volume group" {...bind("volume_group", value.volume_group)} />
+        <TextField label="Thin pool" hint={FROM_DRIVES} {...bind("thin_pool", value.thin_pool)} />
+      </>
+    );
+  if (value.kind !== "rbd") {
+    const hint = "Mount the storage there on each host first";
+    return <TextField label="Path" hint={hint} {...bind("path", value.path)} />;
+  }
   return (
     <>
       <ListField
@@ -50,8 +59,8 @@ function BackendFields({ value, onChange, exists }: BackendProps) {
         value={value.monitors}
         onChange={(monitors) => onChange({ ...value, monitors })}
       />
-      <TextField label="Ceph pool" disabled={exists} {...bind("pool")} />
-      <TextField label="Ceph user" hint="Without “client.”" {...bind("user")} />
+      <TextField label="Ceph pool" {...bind("pool", value.pool)} />
+      <TextField label="Ceph user" hint="Without “client.”" {...bind("user", value.user)} />
     </>
   );
 }
@@ -116,7 +125,7 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
         value={spec.cache ?? "auto"}
         onChange={(cache) => setSpec({ ...spec, cache: cache as Schema<"DiskCache"> })}
       />
-      {spec.backend.kind !== "local-directory" && (
+      {["shared-directory", "rbd"].includes(spec.backend.kind) && (
         <NumberField
           label="Overcommit (%)"
           name="/spec/overcommit_percent"

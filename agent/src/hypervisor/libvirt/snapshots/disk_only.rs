@@ -8,19 +8,35 @@
 
 use std::time::UNIX_EPOCH;
 
+use novacron_protocol::VmId;
 use virt::domain::Domain;
 use virt::sys;
 
 use crate::disk::{DiskLocation, StorageResult};
+use crate::hypervisor::libvirt::copy::CopyPauses;
 use crate::hypervisor::libvirt::qemu::QemuMonitor;
 use crate::hypervisor::libvirt::{CallError, CallResult, guest_agent};
 use crate::hypervisor::xml::escape;
 
 /// Takes the snapshot `name` of `domain`, whose writable `disks` are qcow2 files or native disks. No
 /// disk may have a snapshot of that name yet.
-pub(super) fn take(domain: &Domain, name: &str, disks: &[DiskLocation]) -> CallResult<()> {
+pub(super) fn take(
+    (vm, domain): (VmId, &Domain),
+    name: &str,
+    disks: &[DiskLocation],
+    pauses: &CopyPauses,
+) -> CallResult<()> {
     let add = |disk: &DiskLocation| disk.add_snapshot(name);
-    let add_live = || QemuMonitor(domain).snapshot_disks(name, disks.len());
+    let devices = Vec::from_iter(disks.iter().filter(|disk| disk.device().is_some()));
+    let add_each = || {
+        QemuMonitor(domain).snapshot_disks(name, disks.len() - devices.len())?;
+        Ok(devices.iter().copied().try_for_each(add)?)
+    };
+    // A block device cannot take part in QEMU's transaction, so only a pause gives one instant.
+    let add_live = || match devices.is_empty() || disks.len() == 1 {
+        true => add_each(),
+        false => pauses.while_paused(vm, domain, add_each),
+    };
     let taken = match domain.is_active()? {
         true => guest_agent::with_frozen_file_systems(domain, add_live),
         false => disks.iter().try_for_each(add).map_err(CallError::from),

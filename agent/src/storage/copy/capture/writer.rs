@@ -24,6 +24,7 @@ impl CapturedDisk {
     ) -> io::Result<()> {
         let server = QemuNbd::writable(to)?;
         let (target, mut buffer) = (server.connect()?, vec![0; BUFFER_BYTES as usize]);
+        let zeros = buffer.clone();
         for window in split(0..self.size(), RANGE_BYTES_MAX) {
             for changed in self.changed(window.clone())?.unwrap_or_else(|| Vec::from([window])) {
                 if is_layer {
@@ -37,7 +38,10 @@ impl CapturedDisk {
                     to.file().map_or(Ok(()), check_reserve)?;
                     let data = &mut buffer[..(part.end - part.start) as usize];
                     self.read_at(part.start, data)?;
-                    target.write_at(part.start, data)?;
+                    // A block device claims to have data everywhere. Its zeros would fill the copy.
+                    if *data != zeros[..data.len()] {
+                        target.write_at(part.start, data)?;
+                    }
                     observer.report(part.end as f64 / self.size() as f64);
                 }
             }

@@ -1,6 +1,7 @@
 //! Validation and editing of VM specs.
 
 use novacron_protocol::storage::image::{FileRole, ImageBoot};
+use novacron_protocol::storage::pool::PoolFeature;
 use novacron_protocol::vm::{
     ChangeEffect, DataDisk, DiskOrigin, HaPolicy, OneShotKind, VmSpec, VmStatus,
 };
@@ -83,9 +84,16 @@ impl Transaction<'_> {
     /// Checks that a failover under the `ha` policy neither loses nor overwrites a disk by surprise.
     fn check_ha_storage(&self, spec: &VmSpec, has_root: bool) -> Result<(), Rejection> {
         let pools = spec.disks.iter().map(|it| &it.pool).chain(has_root.then_some(&spec.root.pool));
-        let shared: Vec<bool> = pools.map(|pool| self.is_shared_pool(pool.as_ref())).collect();
+        let shared: Vec<bool> =
+            pools.clone().map(|pool| self.is_shared_pool(pool.as_ref())).collect();
         if spec.replicate.is_some() && shared.contains(&true) {
             let message = "disks in a shared pool cannot be replicated; remove `replicate`";
+            return Err(Rejection::invalid("replicate", message));
+        }
+        let lacking = self.pool_without(PoolFeature::Replicas, pools.map(Option::as_ref));
+        if let Some(pool) = lacking.filter(|_| spec.replicate.is_some()) {
+            let kind = pool.spec.settings.backend.kind();
+            let message = format!("disks in {pool} cannot be replicated: its type is {kind}");
             return Err(Rejection::invalid("replicate", message));
         }
         let are_all_shared = !shared.is_empty() && !shared.contains(&false);

@@ -1,12 +1,12 @@
-//! Handler for `/hosts/{host}/disks`.
+//! Handlers for `/hosts/{host}/disks`.
 
 use novacron_api::ProblemCode;
-use novacron_protocol::storage::drive::HostDrives;
+use novacron_protocol::storage::drive::{FormatDrives, HostDrives};
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 
 use crate::api::find;
 use crate::api::http::problem::unexpected_response;
-use crate::api::http::{ApiError, ApiResponse, ApiResult};
+use crate::api::http::{ApiError, ApiResponse, ApiResult, Json};
 use crate::api::request::RequestContext;
 
 /// List a host's drives with their SMART health, its RAID arrays and its thin pools.
@@ -23,6 +23,38 @@ pub(crate) async fn list(mut ctx: RequestContext) -> ApiResult {
     }
     match ctx.call_host(host.meta.id, &CallRequest::Drives).await? {
         CallResponse::Drives(drives) => Ok(ApiResponse::ok(&drives).read_from(&read)),
+        other => Err(unexpected_response(&other)),
+    }
+}
+
+/// Make the storage of an LVM-thin or ZFS pool on a host, from whole drives.
+///
+/// A drive that is in use is refused, and so is one with a signature unless `erase` names it. The pool
+/// becomes ready on the host shortly afterwards.
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/disks/format", operation_id = "format_disks",
+    request_body(content = FormatDrives, example = json!({"pool": "fast", "drives": ["sdb", "sdc"]})),
+    responses((status = 204, description = "The drives hold the pool")))]
+pub(crate) async fn format(ctx: RequestContext, Json(request): Json<FormatDrives>) -> ApiResult {
+    if let Some((field, message)) = request.first_error() {
+        return Err(ApiError::invalid(&format!("/{field}"), message));
+    }
+    let state = ctx.read_latest().await?.state;
+    let host = find::host(&state, &ctx.target)?;
+    let Some(pool) = state.pool(&request.pool) else {
+        return Err(ApiError::invalid("/pool", format!("there is no pool {}", request.pool)));
+    };
+    let backend = &pool.spec.settings.backend;
+    if !backend.is_made_of_drives() {
+        let message = format!("{pool} cannot be made from drives: its type is {}", backend.kind());
+        return Err(ApiError::invalid("/pool", message));
+    }
+    if host.pool_health(&request.pool).is_none() {
+        let detail = format!("cannot format drives for {pool}: {host} does not have that pool");
+        let hint = "check the pool's site and host labels";
+        return Err(ApiError::new(ProblemCode::Conflict, detail).hint(hint));
+    }
+    match ctx.call_host(host.meta.id, &CallRequest::FormatDrives(Box::new(request))).await? {
+        CallResponse::Done => Ok(ApiResponse::empty()),
         other => Err(unexpected_response(&other)),
     }
 }

@@ -1,0 +1,96 @@
+//! A thin volume as a disk. Each of its snapshots is an inactive clone.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use novacron_protocol::{ByteCount, ObjectId};
+use uuid::Uuid;
+
+use super::engine::{Labels, ThinListing, ThinStep};
+use super::naming;
+use super::pool::{ThinPoolHandle, cloning};
+use crate::disk::native::{NativeDisk, NativeSource};
+use crate::disk::{StorageError, StorageResult};
+
+/// A volume, which need not exist. It is displayed as the path of its device.
+#[derive(Debug, derive_more::Display)]
+#[display("{path}")]
+pub(super) struct ThinDisk {
+    pool: Arc<ThinPoolHandle>,
+    name: String,
+    path: String,
+}
+
+impl ThinDisk {
+    pub(super) fn new(pool: &Arc<ThinPoolHandle>, name: String) -> Self {
+        Self { path: pool.device(&name), pool: Arc::clone(pool), name }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        Path::new(&self.path)
+    }
+
+    /// Returns the name and labels of the volume for a snapshot, which need not exist.
+    fn snapshot(&self, listing: &ThinListing, name: &str) -> StorageResult<(String, Labels)> {
+        let unlabelled = || StorageError::Refused(format!("{self} has lost its labels"));
+        naming::snapshot_volume(self.pool.find(listing, &self.name)?, name).ok_or_else(unlabelled)
+    }
+}
+
+impl NativeDisk for ThinDisk {
+    fn identity(&self) -> (ObjectId, &str) {
+        (ObjectId::from_uuid(Uuid::nil()), &self.path)
+    }
+
+    fn qemu_name(&self) -> String {
+        self.path.clone()
+    }
+
+    fn source(&self) -> NativeSource<'_> {
+        NativeSource::Device(self.path())
+    }
+
+    fn size(&self) -> StorageResult<ByteCount> {
+        Ok(self.pool.find(&*self.pool.listing()?, &self.name)?.size)
+    }
+
+    fn grow(&self, size: ByteCount) -> StorageResult<()> {
+        self.pool.grow(&self.name, size)
+    }
+
+    fn snapshots(&self) -> StorageResult<Vec<String>> {
+        let listing = self.pool.listing()?;
+        let Some(disk) = listing.volumes.get(&self.name) else { return Ok(Vec::new()) };
+        let own = listing.volumes.values().filter(|it| naming::is_snapshot_of(it, disk));
+        Ok(own.filter_map(naming::snapshot_name).map(str::to_owned).collect())
+    }
+
+    fn add_snapshot(&self, name: &str) -> StorageResult<()> {
+        self.pool.change(|listing| {
+            let (from, (name, labels)) = (self.name.clone(), self.snapshot(listing, name)?);
+            Ok(vec![ThinStep::Clone { from, name, labels, is_active: false }])
+        })
+    }
+
+    fn revert(&self, name: &str) -> StorageResult<()> {
+        self.pool.replace(&self.name, false, |listing, successor| {
+            let (snapshot, _) = self.snapshot(listing, name)?;
+            if !listing.volumes.contains_key(&snapshot) {
+                return Err(StorageError::Refused(format!("{self} has no snapshot {name}")));
+            }
+            Ok(cloning(&snapshot, successor, self.pool.find(listing, &self.name)?.labels.clone()))
+        })
+    }
+
+    fn remove_snapshot(&self, name: &str) -> StorageResult<()> {
+        self.pool.change(|listing| {
+            let volume = self.snapshot(listing, name).ok().map(|(volume, _)| volume);
+            let existing = volume.filter(|it| listing.volumes.contains_key(it));
+            Ok(existing.map(ThinStep::Remove).into_iter().collect())
+        })
+    }
+}

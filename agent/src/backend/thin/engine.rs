@@ -1,0 +1,173 @@
+//! The operations that LVM and ZFS have in common. They need root's privileges.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+use std::{fmt, io};
+
+use novacron_protocol::ByteCount;
+use novacron_protocol::storage::drive::Redundancy;
+use novacron_protocol::storage::pool::PoolBackend;
+use serde::{Deserialize, Serialize};
+
+/// The start of the name of each of NovaCron's volumes. The udev rules look for it.
+pub(super) const PREFIX: &str = "novacron.";
+/// Time after which a program is killed. Removing a large volume can take minutes.
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// Texts that are stored with a volume. They have letters, digits and `._-/=`.
+pub(super) type Labels = BTreeSet<String>;
+
+/// The state of a pool, with NovaCron's volumes in it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ThinListing {
+    /// The token of the host that uses the pool.
+    pub(super) owner: Option<String>,
+    /// If not, the space is unknown.
+    pub(super) is_active: bool,
+    pub(super) used: ByteCount,
+    pub(super) free: ByteCount,
+    pub(super) volumes: BTreeMap<String, ThinVolume>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ThinVolume {
+    pub(super) size: ByteCount,
+    /// Includes the blocks that it shares with other volumes.
+    pub(super) used: ByteCount,
+    pub(super) labels: Labels,
+    /// Whether it has a device.
+    pub(super) is_active: bool,
+}
+
+/// An atomic and durable change. It fails if a new name is taken. Sizes are rounded up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ThinStep {
+    /// Makes an active volume that reads as zeros.
+    Create {
+        name: String,
+        size: ByteCount,
+        labels: Labels,
+    },
+    /// Makes a volume that shares the blocks of `from`, which may be in use.
+    Clone {
+        from: String,
+        name: String,
+        labels: Labels,
+        is_active: bool,
+    },
+    Relabel {
+        name: String,
+        old: Labels,
+        new: Labels,
+    },
+    /// Renames an active volume.
+    Rename {
+        from: String,
+        to: String,
+    },
+    Grow {
+        name: String,
+        size: ByteCount,
+    },
+    /// Removes a volume, even if it has clones. Fails if it is open.
+    Remove(String),
+    /// Activates the pool and these volumes.
+    Activate(Vec<String>),
+    SetOwner(String),
+}
+
+impl ThinStep {
+    /// Whether the step names only NovaCron's volumes, and has no text that a program could misread.
+    pub(super) fn is_valid(&self) -> bool {
+        let (names, labels): (Vec<_>, Vec<_>) = match self {
+            Self::Create { name, labels, .. } => (vec![name], labels.iter().collect()),
+            Self::Clone { from, name, labels, .. } => (vec![from, name], labels.iter().collect()),
+            Self::Relabel { name, old, new } => (vec![name], old.iter().chain(new).collect()),
+            Self::Rename { from, to } => (vec![from, to], Vec::new()),
+            Self::Grow { name, .. } | Self::Remove(name) => (vec![name], Vec::new()),
+            Self::Activate(names) => (names.iter().collect(), Vec::new()),
+            Self::SetOwner(owner) => (Vec::new(), vec![owner]),
+        };
+        names.into_iter().all(|it| is_own(it)) && labels.into_iter().all(|it| is_plain(it, "._-/="))
+    }
+}
+
+/// LVM or ZFS, for one pool. The methods that return a result block.
+pub(super) trait ThinEngine: fmt::Debug + Send + Sync {
+    /// Returns the path of the device of the volume `name`.
+    fn device(&self, name: &str) -> String;
+
+    /// Returns the shell command that undoes [`ThinStep::SetOwner`].
+    fn release_command(&self, owner: &str) -> String;
+
+    /// Changes nothing. Fails if the pool is missing or unsuitable.
+    fn list(&self) -> io::Result<ThinListing>;
+
+    /// Returns once the devices show the result.
+    fn apply(&self, step: &ThinStep) -> io::Result<()>;
+
+    /// Fails unless the host has the software for [`Self::format`], and nothing has the pool's name.
+    fn check_can_format(&self) -> io::Result<()>;
+
+    /// Makes the pool from empty drives, each with its path and size.
+    fn format(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()>;
+}
+
+/// Whether `name` is that of one of NovaCron's volumes.
+pub(super) fn is_own(name: &str) -> bool {
+    name.starts_with(PREFIX) && is_plain(name, ".")
+}
+
+fn is_plain(text: &str, others: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+}
+
+/// Returns the pool and name of the volume whose device is `path`. See [`ThinEngine::device`].
+pub(super) fn parse_device(path: &Path) -> Option<(PoolBackend, String)> {
+    let (dir, file) = path.to_str()?.strip_prefix("/dev/")?.rsplit_once('/')?;
+    let (location, name) = match dir.strip_prefix("zvol/") {
+        Some(dataset) => (PoolBackend::Zfs { dataset: dataset.to_owned() }, file),
+        None => {
+            let (thin_pool, name) = file.split_at(file.find(&format!(".{PREFIX}"))?);
+            let (volume_group, thin_pool) = (dir.parse().ok()?, thin_pool.parse().ok()?);
+            (PoolBackend::LvmThin { volume_group, thin_pool }, &name[1..])
+        }
+    };
+    is_own(name).then(|| (location, name.to_owned()))
+}
+
+/// Runs a program of the Debian package `package`, and returns its output.
+pub(super) fn run(package: &str, command: &mut Command) -> io::Result<String> {
+    let output = novacron_process::run(command.env("LC_ALL", "C"), &[], COMMAND_TIMEOUT);
+    novacron_process::stdout(output.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => {
+            io::Error::other(format!("{error}; install the package {package}"))
+        }
+        _ => error,
+    })?)
+}
+
+/// Loads a kernel module, unless it is loaded or built in. `remedy` tells how to get it.
+pub(super) fn load_module(module: &str, remedy: &str) -> io::Result<()> {
+    if Path::new("/sys/module").join(module).exists() {
+        return Ok(());
+    }
+    run("kmod", Command::new("modprobe").arg(module)).map(drop).map_err(|error| {
+        io::Error::other(format!("cannot load the kernel module {module}; {remedy} ({error})"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn step_cannot_reach_a_foreign_volume() {
+        assert!(ThinStep::Remove("novacron.a.disk.1".to_owned()).is_valid());
+        for name in ["root", "", "--all", "novacron.a/../root", "novacron.a@b", "novacron.a%"] {
+            assert!(!ThinStep::Remove(name.to_owned()).is_valid(), "{name}");
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! LVM thin pools; see lvmthin(7).
+//!
+//! The volume `NAME` is the logical volume `THIN_POOL.NAME`, and its labels are tags. LVM never activates
+//! it by itself, because an initramfs lacks the udev rules that hide a guest's content.
+
+use std::io;
+use std::path::Path;
+use std::process::Command;
+
+use novacron_protocol::storage::drive::Redundancy;
+use novacron_protocol::{ByteCount, LocalName};
+use serde::Deserialize;
+
+use super::engine::{self, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
+
+const TAG: &str = "novacron:";
+const OWNER_TAG: &str = "novacron:host=";
+const FIELDS: &str = "--options=vg_name,lv_name,segtype,lv_size,pool_lv,data_percent,\
+    metadata_percent,zero,lv_active_locally,lv_tags";
+/// Use of the metadata, in percent, from which the pool counts as full. Running out can damage it.
+const METADATA_FULL_PERCENT: f64 = 95.0;
+/// The kernel can use just under 16 GiB.
+const METADATA_MAX: ByteCount = ByteCount::gib(15);
+const METADATA_MIN: ByteCount = ByteCount::mib(8);
+
+#[derive(Debug)]
+pub(super) struct Lvm {
+    pub(super) group: LocalName,
+    pub(super) pool: LocalName,
+}
+
+#[derive(Deserialize)]
+struct LvsOutput {
+    report: [LvsReport; 1],
+}
+
+#[derive(Deserialize)]
+struct LvsReport {
+    lv: Vec<LogicalVolume>,
+}
+
+/// A row of `lvs`. A value that does not apply is empty.
+#[derive(Deserialize)]
+struct LogicalVolume {
+    vg_name: String,
+    lv_name: String,
+    segtype: String,
+    lv_size: String,
+    pool_lv: String,
+    data_percent: String,
+    metadata_percent: String,
+    zero: String,
+    lv_active_locally: String,
+    lv_tags: String,
+}
+
+impl LogicalVolume {
+    /// Returns the size, and how much of it is used.
+    fn space(&self) -> io::Result<(ByteCount, ByteCount)> {
+        let size: u64 = self.lv_size.parse().map_err(io::Error::other)?;
+        let share = self.data_percent.parse::<f64>().unwrap_or_default() / 100.0;
+        Ok((ByteCount(size), ByteCount((size as f64 * share) as u64)))
+    }
+}
+
+impl Lvm {
+    fn path(&self, name: &str) -> String {
+        format!("{}/{}.{name}", self.group, self.pool)
+    }
+
+    fn pool_path(&self) -> String {
+        format!("{}/{}", self.group, self.pool)
+    }
+
+    fn parse(&self, json: &str) -> io::Result<ThinListing> {
+        let LvsOutput { report: [LvsReport { lv: mut all }] } = serde_json::from_str(json)?;
+        all.retain(|it| it.vg_name == self.group.as_str());
+        let (path, prefix) = (self.pool_path(), format!("{}.", self.pool));
+        let pool =
+            all.iter().find(|it| it.lv_name == self.pool.as_str() && it.segtype == "thin-pool");
+        let pool = pool.ok_or_else(|| io::Error::other(format!("there is no thin pool {path}")))?;
+        if pool.zero != "1" {
+            return Err(io::Error::other(format!(
+                "{path} would show guests the old data of others; run: lvchange --zero y {path}"
+            )));
+        }
+        let (size, used) = pool.space()?;
+        let is_full =
+            pool.metadata_percent.parse().is_ok_and(|it: f64| it >= METADATA_FULL_PERCENT);
+        let is_active = !pool.data_percent.is_empty();
+        let mut listing = ThinListing {
+            owner: pool
+                .lv_tags
+                .split(',')
+                .find_map(|it| it.strip_prefix(OWNER_TAG))
+                .map(Into::into),
+            is_active,
+            used,
+            free: if is_full || !is_active { ByteCount::ZERO } else { size.saturating_sub(used) },
+            ..ThinListing::default()
+        };
+        let own =
+            |name: &str| name.strip_prefix(&prefix).filter(|it| engine::is_own(it)).map(Into::into);
+        for found in all.iter().filter(|it| it.pool_lv == pool.lv_name) {
+            let Some(name) = own(&found.lv_name) else { continue };
+            let labels = found.lv_tags.split(',').filter_map(|it| it.strip_prefix(TAG));
+            let ((size, used), labels) = (found.space()?, labels.map(Into::into).collect());
+            let is_active = found.lv_active_locally == "1";
+            listing.volumes.insert(name, ThinVolume { size, used, labels, is_active });
+        }
+        Ok(listing)
+    }
+
+    /// Returns the command that makes the volume `name`, without its source.
+    fn creation(&self, name: &str, labels: &Labels, is_active: bool) -> Command {
+        let mut command = lvm(&["lvcreate", "--setactivationskip=y"]);
+        command.arg(format!("--name={}.{name}", self.pool));
+        command.args(tags("--addtag", labels)).args(is_active.then_some("--ignoreactivationskip"));
+        command
+    }
+
+    fn make_pool(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()> {
+        let (group, count) = (self.group.as_str(), drives.len());
+        // Metadata is written in small pieces, which is slow with parity.
+        let (metadata_layout, data_layout) = match redundancy {
+            Redundancy::None => ("--type=linear", "--type=linear".to_owned()),
+            Redundancy::Mirror if count == 2 => ("--type=raid1", "--type=raid1".to_owned()),
+            Redundancy::Mirror => {
+                ("--type=raid1", format!("--type=raid10 --stripes={}", count / 2))
+            }
+            Redundancy::Parity => ("--type=raid1", format!("--type=raid5 --stripes={}", count - 1)),
+            Redundancy::DoubleParity => {
+                ("--type=raid1 --mirrors=2", format!("--type=raid6 --stripes={}", count - 2))
+            }
+        };
+        let smallest = drives.iter().map(|(_, size)| *size).min().unwrap_or_default();
+        let metadata_mib = ByteCount(smallest.0 / 100).clamp(METADATA_MIN, METADATA_MAX).0 >> 20;
+        let metadata = format!("{}.metadata", self.pool);
+        let create = |name: &str, size: &str, layout: &str| {
+            run(lvm(&["lvcreate", "--yes", "--name", name, size, group]).args(layout.split(' ')))
+        };
+        create(&metadata, &format!("--size={metadata_mib}m"), metadata_layout)?;
+        // The rest holds the spare metadata that a repair needs, and lets the metadata grow.
+        create(self.pool.as_str(), "--extents=96%FREE", &data_layout)?;
+        let metadata = format!("--poolmetadata={group}/{metadata}");
+        run(&mut lvm(&[
+            "lvconvert",
+            "--yes",
+            "--type=thin-pool",
+            "--zero=y",
+            &metadata,
+            &self.pool_path(),
+        ]))?;
+        // QEMU pauses a guest whose write fails. One whose write hangs would time out instead.
+        run(&mut lvm(&["lvchange", "--errorwhenfull=y", &self.pool_path()])).map(drop)
+    }
+}
+
+impl ThinEngine for Lvm {
+    fn device(&self, name: &str) -> String {
+        format!("/dev/{}", self.path(name))
+    }
+
+    fn release_command(&self, owner: &str) -> String {
+        format!("lvchange --deltag {OWNER_TAG}{owner} {}", self.pool_path())
+    }
+
+    fn list(&self) -> io::Result<ThinListing> {
+        let format = ["lvs", "--reportformat=json", "--binary", "--units=b", "--nosuffix", FIELDS];
+        self.parse(&run(lvm(&format).arg(self.group.as_str()))?)
+    }
+
+    fn apply(&self, step: &ThinStep) -> io::Result<()> {
+        let bytes = |size: &ByteCount| format!("{}b", size.round_up(ByteCount::SECTOR).0);
+        match step {
+            ThinStep::Create { name, size, labels } => {
+                let source = ["--thinpool", &self.pool_path(), "--virtualsize", &bytes(size)];
+                run(self.creation(name, labels, true).args(source))
+            }
+            ThinStep::Clone { from, name, labels, is_active } => {
+                run(self.creation(name, labels, *is_active).args(["--snapshot", &self.path(from)]))
+            }
+            ThinStep::Relabel { name, old, new } => run(lvm(&["lvchange", &self.path(name)])
+                .args(tags("--addtag", &(new - old)))
+                .args(tags("--deltag", &(old - new)))),
+            ThinStep::Rename { from, to } => {
+                run(&mut lvm(&["lvrename", &self.path(from), &self.path(to)]))
+            }
+            ThinStep::Grow { name, size } => {
+                run(&mut lvm(&["lvextend", "--size", &bytes(size), &self.path(name)]))
+            }
+            ThinStep::Remove(name) => run(&mut lvm(&["lvremove", "--yes", &self.path(name)])),
+            ThinStep::Activate(names) => {
+                let activate = ["lvchange", "--activate=y", "--ignoreactivationskip"];
+                run(lvm(&activate).arg(self.pool_path()).args(names.iter().map(|it| self.path(it))))
+            }
+            ThinStep::SetOwner(owner) => {
+                let tag = format!("--addtag={OWNER_TAG}{owner}");
+                run(&mut lvm(&["lvchange", &tag, &self.pool_path()]))
+            }
+        }
+        .map(drop)
+    }
+
+    fn check_can_format(&self) -> io::Result<()> {
+        let groups = run(&mut lvm(&["vgs", "--noheadings", "--options=vg_name"]))?;
+        if groups.split_whitespace().any(|name| name == self.group.as_str()) {
+            return Err(io::Error::other(format!(
+                "the volume group {} exists already",
+                self.group
+            )));
+        }
+        engine::load_module("dm_thin_pool", "boot the distribution's kernel")
+    }
+
+    fn format(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()> {
+        let (group, paths) = (self.group.as_str(), || drives.iter().map(|(path, _)| path));
+        // The default of 1 MiB describes fewer than a thousand volumes.
+        run(lvm(&["vgcreate", "--metadatasize=16m", group]).args(paths()))?;
+        self.make_pool(drives, redundancy).inspect_err(|_| {
+            // Leave the drives empty for the next attempt.
+            let _ = run(&mut lvm(&["vgremove", "--force", group]));
+            let _ = run(lvm(&["pvremove"]).args(paths()));
+        })
+    }
+}
+
+fn lvm(args: &[&str]) -> Command {
+    // Each change would otherwise leave a file in /etc/lvm/archive for 30 days.
+    let mut config = "backup { archive = 0 }".to_owned();
+    if Path::new("/sys/module/zfs").exists() {
+        // LVM ignores the content of logical volumes, but not that of zvols, which guests control.
+        config += r#" devices { filter = [ "r|^/dev/zd|" ] }"#;
+    }
+    let mut command = Command::new("lvm");
+    command.args(args).args(["--config", &config]).env("LVM_SUPPRESS_FD_WARNINGS", "1");
+    command
+}
+
+fn run(command: &mut Command) -> io::Result<String> {
+    engine::run("lvm2", command)
+}
+
+fn tags(option: &str, labels: &Labels) -> Vec<String> {
+    labels.iter().map(|label| format!("{option}={TAG}{label}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn row(name: &str, changes: Value) -> Value {
+        let mut row = json!({"vg_name": "vg", "lv_name": name, "segtype": "thin", "lv_size": "1000",
+            "pool_lv": "data", "data_percent": "25.00", "metadata_percent": "",
+            "zero": "-1", "lv_active_locally": "1", "lv_tags": ""});
+        row.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        row
+    }
+
+    fn list(zero: &str, metadata_percent: &str) -> io::Result<ThinListing> {
+        let pool =
+            json!({"segtype": "thin-pool", "zero": zero, "metadata_percent": metadata_percent});
+        let rows = [
+            row("data", pool),
+            row("data.novacron.a", json!({"lv_tags": "theirs,novacron:id=1"})),
+            row("data.novacron.b", json!({"pool_lv": "other"})),
+            row("vm-100-disk-0", json!({})),
+        ];
+        let lvm = Lvm { group: "vg".parse().unwrap(), pool: "data".parse().unwrap() };
+        lvm.parse(&json!({"report": [{"lv": rows}]}).to_string())
+    }
+
+    #[test]
+    fn listing_has_only_own_volumes_and_labels() {
+        let volumes = Vec::from_iter(list("1", "1.00").unwrap().volumes);
+        let [(name, volume)] = &volumes[..] else { panic!("{volumes:?}") };
+        assert_eq!((&**name, &volume.labels), ("novacron.a", &Labels::from(["id=1".to_owned()])));
+    }
+
+    #[test]
+    fn pool_is_full_when_its_metadata_is() {
+        assert_eq!(["94.00", "95.00"].map(|it| list("1", it).unwrap().free.0), [750, 0]);
+    }
+
+    #[test]
+    fn pool_that_does_not_zero_new_blocks_is_refused() {
+        assert!(list("0", "1.00").unwrap_err().to_string().ends_with("lvchange --zero y vg/data"));
+    }
+}

@@ -1,0 +1,196 @@
+"""LVM-thin and ZFS pools, under AppArmor and inside the sandboxes of the shipped units."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from fleet import DATA_DEVICE, Fleet
+from machine import ROOT, CommandError, run, wait_for
+
+#: The size of each drive in MiB, by serial number.
+DRIVES = {"lvm1": 512, "lvm2": 512, "zfs1": 512, "zfs2": 512, "zfs3": 512, "spare": 256, "tiny": 64}
+#: Neither LVM nor ZFS can make a volume of exactly this size.
+ODD_DISK = 'disks = [{{ name = "data", size = "4100KiB", pool = "{}" }}]\n'
+ON_H1 = "--host-label name=h1"
+
+
+@pytest.fixture(scope="module", params=["trixie", "bookworm"])
+def fleet(request):
+    with Fleet(f"pools-{request.param}") as fleet, ThreadPoolExecutor() as threads:
+        fleet.has_zfs = request.param == "trixie"
+        for number in range(2 if fleet.has_zfs else 1):
+            devices = ""
+            for serial, mib in DRIVES.items():
+                with (file := fleet.work / f"{serial}-{number}").open("wb") as content:
+                    content.truncate(mib << 20)
+                devices += f" -drive if=none,id={serial},format=raw,file={file} -device virtio-blk-pci,drive={serial},serial={serial}"
+            fleet.boot(request.param, devices=devices)
+        fleet.start_member()
+        list(threads.map(fleet.join, fleet.hosts))
+        fleet.hosts[0].run("mkdir -p /srv/backups")
+        fleet.cli("repository create local /srv/backups --host h1 --default")
+        assert "pool format" in fleet.cli("pool create lvm --lvm-thin my-vg/data")
+        fleet.cli("pool format lvm --host h1 --drive lvm1 --drive lvm2")
+        if fleet.has_zfs:
+            fleet.hosts[0].run("systemctl enable zfs.target")
+            fleet.cli("pool create zfs --zfs tank/vms")
+            formats = ["lvm --host h2 --drive lvm1", "zfs --host h1 --drive zfs1 --drive zfs2 --drive zfs3",
+                       "zfs --host h2 --drive zfs1 --drive zfs2"]
+            list(threads.map(lambda options: fleet.cli(f"pool format {options}"), formats))
+        yield fleet
+
+
+@pytest.fixture(params=["lvm", "zfs"])
+def pool(fleet, request):
+    if request.param == "zfs" and not fleet.has_zfs:
+        pytest.skip("this host has no ZFS")
+    return request.param
+
+
+def drive(fleet, serial):
+    return "/dev/" + next(it["name"] for it in fleet.json("host disks h1")["drives"] if it["serial"] == serial)
+
+
+def device_of(fleet, vm, name):
+    return next(word for word in fleet.host_of(vm).run(f"virsh domblklist {vm}").split() if f".{name}." in word)
+
+
+def test_backend_conforms(fleet, pool):
+    [host, *_], program = fleet.hosts, fleet.work / "conformance"
+    run(["strip", "-o", program, ROOT / "target/debug/examples/pool_conformance"])
+    host.upload("/root", program)
+    setup, backend, cleanup = {
+        "lvm": (f"vgcreate test {(spare := drive(fleet, 'spare'))}; lvcreate --thinpool test/pool --size 200M",
+                {"kind": "lvm-thin", "volume_group": "test", "thin_pool": "pool"}, f"vgremove -f test; pvremove {spare}"),
+        "zfs": ("zfs create tank/test", {"kind": "zfs", "dataset": "tank/test"}, "zfs destroy -r tank/test"),
+    }[pool]
+    host.run(f"{setup}; chmod +x conformance; ./conformance '{json.dumps(backend)}'; {cleanup}")
+
+
+def test_disks_keep_their_data_through_snapshots_clones_backups_and_the_trash(fleet, pool):
+    fleet.create("db", f"--pool {pool} {ON_H1}", ODD_DISK.format(pool))
+    old, full = fleet.write("db"), fleet.back_up("db")
+    fleet.cli("vm snapshot create db old")
+    new, incremental = fleet.write("db"), fleet.back_up("db")
+    assert incremental["statistics"]["read"] < full["statistics"]["read"]
+    fleet.cli("vm snapshot create db new")
+    fleet.cli("vm clone db twin")
+    assert fleet.read("twin") == new
+    fleet.cli("vm disk resize twin data 9MiB")
+    wait_for("the larger disk", lambda: int(fleet.guest("twin", f"blockdev --getsize64 {DATA_DEVICE}")) >= 9 << 20)
+    fleet.cli("vm delete twin")
+
+    fleet.cli("vm snapshot revert db old")
+    assert fleet.read("db") == old
+    fleet.cli("vm delete db")
+    [entry] = wait_for("the trash", lambda: [it for it in fleet.json("trash list") if it["name"] == "db" and pool in it["pools"]])
+    fleet.cli(f"trash restore {entry['id']}")
+    fleet.cli("vm snapshot revert db new")
+    fleet.cli("vm start db")
+    assert fleet.read("db") == new
+
+    fleet.cli("vm stop db --force")
+    fleet.cli(f"backup restore {full['name']} --in-place --start")
+    assert fleet.read("db") == old
+    with pytest.raises(CommandError, match="cannot be replicated"):
+        fleet.cli(f"vm create copy --image small --pool {pool} --replicate 1h")
+
+
+def test_running_guest_moves_between_pool_types_and_hosts(fleet):
+    fleet.create("db", spec=ODD_DISK.replace(', pool = "{}"', "").format())
+    boot, checksums = fleet.boot_id("db"), "echo 3 >/proc/sys/vm/drop_caches; md5sum /disk/data /disk/filler"
+    checksums += f"; head -c 4198400 {DATA_DEVICE} | md5sum"
+    for option in ["--pool zfs"] * fleet.has_zfs + ["--pool lvm", "--pool=-"]:
+        fleet.write("db")
+        data = fleet.guest("db", checksums)
+        fleet.cli(f"vm migrate db {option}")
+        assert (fleet.boot_id("db"), fleet.guest("db", checksums)) == (boot, data)
+        # At the end, the disks are files that are larger than their spec says.
+        if len(fleet.hosts) > 1:
+            fleet.migrate("db")
+
+
+def test_snapshots_stop_a_migration_that_would_lose_them(fleet):
+    if len(fleet.hosts) == 1:
+        pytest.skip("needs two hosts")
+    fleet.create("db", "--pool lvm")
+    fleet.cli("vm snapshot create db kept")
+    with pytest.raises(CommandError, match="cannot migrate; delete them first"):
+        fleet.cli("vm migrate db")
+    assert "kept" in fleet.cli("vm snapshot list db")
+
+
+def test_drive_with_data_is_erased_only_if_it_is_named_and_unused(fleet):
+    [host, *_], spare = fleet.hosts, drive(fleet, "spare")
+    fleet.cli(f"pool create second --lvm-thin second/data {ON_H1}")
+    host.run(f"echo , | sfdisk {spare}; udevadm settle; mkfs.ext4 -q {spare}1; mount {spare}1 /mnt; echo mine >/mnt/file")
+    with pytest.raises(CommandError, match="is in use by /mnt"):
+        fleet.cli("pool format second --host h1 --drive spare --erase spare")
+    host.run("umount /mnt")
+    for options in ("", f"--erase {spare[5:]}", "--drive tiny --erase tiny"):
+        with pytest.raises(CommandError, match="holds dos, ext4; to destroy that, confirm with `--erase spare`"):
+            fleet.cli(f"pool format second --host h1 --drive spare {options}")
+    for serial in ("lvm1", "zfs1") if fleet.has_zfs else ("lvm1",):
+        with pytest.raises(CommandError, match="is in use"):
+            fleet.cli(f"pool format second --host h1 --drive spare --drive {serial} --erase spare --erase {serial}")
+    assert host.run(f"mount {spare}1 /mnt; cat /mnt/file; umount /mnt") == "mine"
+    fleet.cli("pool format second --host h1 --drive spare --erase spare")
+    with pytest.raises(CommandError, match="exists already"):
+        fleet.cli("pool format second --host h1 --drive tiny")
+    assert "disks/format" in fleet.cli("audit list")
+    fleet.cli("pool delete second")
+    host.run(f"vgremove -f second; pvremove {spare}")
+
+    if not fleet.has_zfs:
+        fleet.cli("pool create zfs --zfs tank/vms")
+        with pytest.raises(CommandError, match="install the package zfs-dkms"):
+            fleet.cli("pool format zfs --host h1 --drive spare")
+        fleet.cli("pool delete zfs")
+
+
+def test_full_pool_pauses_its_guest_until_there_is_space(fleet):
+    [host, *_] = fleet.hosts
+    fleet.create("db", ON_H1, 'disks = [{ name = "data", size = "16MiB", pool = "lvm" }]\n')
+    boot = fleet.boot_id("db")
+    host.run("lvcreate --thinpool my-vg/data --virtualsize 1G --name filler; dd if=/dev/zero of=/dev/my-vg/filler bs=4M oflag=direct || true")
+    wait_for("the condition", lambda: fleet.cli("host disks h1") and "my--vg-data has used at least 95" in fleet.cli("doctor || true"))
+    fleet.guest("db", f"dd if=/dev/urandom of=/tmp/data bs=1M count=2; (sleep 5; dd if=/tmp/data of={DATA_DEVICE} conv=fsync && touch /done) >/dev/null 2>&1 &")
+    wait_for("the pause", lambda: "paused" in host.run("virsh domstate db"))
+    with pytest.raises(CommandError, match="not enough disk space"):
+        fleet.cli("volume create more --size 4MiB --pool lvm --host h1")
+    host.run("lvremove -y my-vg/filler")
+    wait_for("the write", lambda: fleet.guest("db", "ls /done"))
+    fleet.guest("db", f"echo 3 >/proc/sys/vm/drop_caches; head -c 2097152 {DATA_DEVICE} | cmp - /tmp/data")
+    assert fleet.boot_id("db") == boot
+
+
+def test_power_cut_with_a_lost_drive_keeps_the_data_and_activates_nothing_of_a_guest(fleet):
+    [host, *_], pools = fleet.hosts, ["lvm", "zfs"] if fleet.has_zfs else ["lvm"]
+    # Each guest has a volume group and a RAID array of its own.
+    host.run("""cd /tmp; truncate -s 16M group array; a=$(losetup -f --show group); b=$(losetup -f --show array)
+        vgcreate guest $a; lvcreate -l 1 guest; vgchange -an guest
+        mdadm --create /dev/md9 --run --level 1 -n 1 --force $b; mdadm --stop /dev/md9; losetup -d $a $b""")
+    for pool in pools:
+        disks = ", ".join(f'{{ name = "{name}", size = "16MiB", pool = "{pool}" }}' for name in ("group", "array"))
+        fleet.create(pool, f"--pool {pool} {ON_H1}", f"disks = [{disks}]\n")
+        for name in ("group", "array"):
+            host.run(f"dd if=/tmp/{name} of={device_of(fleet, pool, 'data' + name)} conv=fsync")
+    data = {pool: fleet.write(pool) for pool in pools}
+    # A revert was cut off between removing the disk and renaming its successor.
+    fleet.cli("vm disk attach lvm data --size 4MiB --pool lvm")
+    wait_for("the disk", lambda: fleet.guest("lvm", f"ls {DATA_DEVICE}").startswith("/dev"))
+    data["lvm"], volume = fleet.write("lvm"), device_of(fleet, "lvm", "datadata").removeprefix("/dev/")
+    host.run(f"systemctl kill --signal=STOP novacron-agent; lvrename {volume} {volume}.next; sync")
+    host.cut_power()
+    for serial in ("lvm2", "zfs2"):
+        with (fleet.work / f"{serial}-0").open("wb") as content:
+            content.truncate(DRIVES[serial] << 20)
+    host.power_on()
+
+    assert {pool: fleet.read(pool) for pool in pools} == data
+    active = host.run("udevadm settle; dmsetup ls; cat /proc/mdstat")
+    assert "guest" not in active and "md1" not in active and "md9" not in active
+    fleet.cli("host disks h1")
+    for array in ["my--vg-data_tdata"] + ["tank"] * fleet.has_zfs:
+        wait_for("the condition", lambda: f"array {array} is degraded" in fleet.cli("doctor || true"))
