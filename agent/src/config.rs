@@ -226,12 +226,17 @@ impl Config {
         host_info.pools.iter().map(pool).collect()
     }
 
+    /// Whether guests run on this machine, and so can use its CPUs and devices.
+    pub(crate) fn has_hardware(&self) -> bool {
+        !self.witness && self.hypervisor.starts_with("qemu")
+    }
+
     /// Reads the machine's NUMA nodes and dedicated resources. A test hypervisor has none.
     ///
     /// # Errors
     /// If the `[dedicated]` section does not match the machine.
     pub fn topology(&self) -> Result<DedicatedInventory, TopologyError> {
-        match !self.witness && self.hypervisor.starts_with("qemu") {
+        match self.has_hardware() {
             true => topology::read(Path::new("/sys"), &self.dedicated),
             false => Ok(DedicatedInventory::default()),
         }

@@ -19,6 +19,7 @@ mod platform;
 pub mod simulated;
 pub mod snapshots;
 pub mod topology;
+pub mod usb;
 pub(crate) mod witness;
 pub mod workers;
 pub(crate) mod xml;
@@ -45,6 +46,7 @@ use novacron_protocol::{ByteCount, LocalName, Name, VcpuCount, VmId};
 use serde::Deserialize;
 pub use simulated::Simulated;
 use snapshots::SnapshotDriver;
+use usb::UsbAddress;
 
 use crate::blocking::WorkerError;
 use crate::disk::StorageError;
@@ -115,6 +117,22 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// # Errors
     /// [`HypervisorError::Refused`] lists the changes that need a restart.
     fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()>;
+
+    /// Lists the host's USB devices that a guest has, including any that were unplugged since.
+    /// Returns `None` if the guest is not active.
+    fn usb_devices(&self, _vm: VmId) -> HypervisorResult<Option<Vec<UsbAddress>>> {
+        Ok(None)
+    }
+
+    /// Gives a USB device to an active guest, until the guest stops.
+    fn attach_usb(&self, _vm: VmId, _device: UsbAddress) -> HypervisorResult<()> {
+        Err(unsupported("USB devices"))
+    }
+
+    /// Takes a USB device from an active guest.
+    fn detach_usb(&self, _vm: VmId, _device: UsbAddress) -> HypervisorResult<()> {
+        Err(unsupported("USB devices"))
+    }
 
     /// Returns a running guest's IP addresses, from its guest agent, DHCP leases or the ARP table.
     fn addresses(&self, _vm: VmId) -> HypervisorResult<Vec<IpAddr>> {

@@ -29,6 +29,7 @@ mod snapshots;
 mod standby;
 mod traces;
 mod ups_watch;
+mod usb_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -47,6 +48,7 @@ use novacron_agent_core::{HostReconciler, TaskOutcome};
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
+use novacron_protocol::scheduling::usb::UsbDevice;
 use novacron_protocol::site::credential::DesiredCredential;
 use novacron_protocol::site::lease::WITH_WATCHDOG;
 use novacron_protocol::storage::drive::HostDrives;
@@ -371,6 +373,9 @@ pub async fn run_with(
         credentials_rx,
     });
     let _page = page.map(SitePage::start).transpose().map_err(threads)?;
+    let (usb_tx, usb_rx) = watch::channel(Vec::new());
+    let usb = usb_watch::run(inputs_tx.clone(), HypervisorWorkers::new(&hypervisor), usb_tx);
+    let has_hardware = config.has_hardware();
     let mut agent = Agent {
         core,
         lease,
@@ -384,6 +389,7 @@ pub async fn run_with(
         mounts_rx: files.dirs().watch(),
         gauge: DiskGauge::new(files.clone(), config.migration_cache_dir()),
         files,
+        usb_rx,
         usage: collector.usage(),
         reporter: Reporter::default(),
         heartbeat_timer: HeartbeatTimer::default(),
@@ -429,6 +435,7 @@ pub async fn run_with(
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
         () = Box::pin(collector.run(samples, || assigned_vms(inputs_tx.clone()))) => Ok(()),
         () = Box::pin(bmc_watch::run(inputs_tx.clone())) => Ok(()),
+        () = Box::pin(usb), if has_hardware => Ok(()),
         () = replicator.run() => Ok(()),
         () = Box::pin(backups.report(uplink.links())) => Ok(()),
         () = Box::pin(schedules.run()) => Ok(()),
@@ -460,6 +467,7 @@ struct Agent {
     files: VmFiles,
     gauge: DiskGauge,
     drives_rx: watch::Receiver<HostDrives>,
+    usb_rx: watch::Receiver<Vec<UsbDevice>>,
     usage: SharedUsage,
     reporter: Reporter,
     heartbeat_timer: HeartbeatTimer,

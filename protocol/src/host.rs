@@ -12,6 +12,7 @@ use crate::encoding::intern::Interner;
 use crate::network::NetworkReport;
 use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
+use crate::scheduling::usb::UsbDevice;
 use crate::storage::drive::DriveFaults;
 use crate::storage::encryption::EncryptionReport;
 use crate::storage::pool::PoolReport;
@@ -70,6 +71,9 @@ pub struct HostInventory {
     pub encryption: Box<EncryptionReport>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub drive_faults: DriveFaults,
+    /// The USB devices that are plugged in, sorted by port.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub usb_devices: Vec<UsbDevice>,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -98,6 +102,7 @@ impl HostInventory {
             is_shutting_down: false,
             is_witness: false,
             encryption: Box::default(),
+            usb_devices: Vec::new(),
             drive_faults: DriveFaults::new(),
         }
     }

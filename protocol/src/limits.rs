@@ -257,6 +257,12 @@ pub const DEVICES_PER_VM_MAX: u32 = 16;
 pub const DEVICES_PER_HOST_MAX: usize = 256;
 /// Maximum number of functions of one passed-through PCI device.
 pub const PCI_FUNCTIONS_MAX: usize = 8;
+/// Maximum number of USB devices that are passed through to one VM.
+pub const USB_PER_VM_MAX: usize = 8;
+/// Maximum number of USB devices that a host reports, and of those that have a name.
+pub const USB_PER_HOST_MAX: usize = 64;
+/// Maximum length in bytes of a USB device's serial number or description.
+pub const USB_TEXT_LEN_MAX: usize = 126;
 /// Maximum number of NUMA nodes of a VM.
 pub const NUMA_NODES_PER_VM_MAX: u8 = 8;
 /// Maximum number of NUMA nodes of a host.

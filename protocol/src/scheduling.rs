@@ -8,3 +8,4 @@ pub mod host_group;
 pub mod policy;
 pub mod rebalance;
 pub mod rules;
+pub mod usb;

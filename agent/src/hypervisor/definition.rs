@@ -6,6 +6,7 @@ use bincode::{Decode, Encode};
 use novacron_protocol::Digest;
 use roxmltree::{Document, Node};
 
+use super::usb::UsbAddress;
 use super::xml::{element, elements};
 
 /// Hashes of a domain's XML: one per element type (`memory`, `disk`, `interface`), and one per
@@ -62,7 +63,8 @@ impl DefinitionDigest {
             let devices = element(domain, DEVICES).into_iter().flat_map(elements);
             let name = |device| element(device, part).and_then(|it| it.attribute(attribute));
             let mut names: Vec<&str> = devices
-                .filter(|it| it.has_tag_name(tag))
+                // The agent's USB devices come and go with their cables.
+                .filter(|it| it.has_tag_name(tag) && UsbAddress::of(*it).is_none())
                 .map(|it| name(it).unwrap_or(tag))
                 .collect();
             names.sort_unstable();
@@ -116,6 +118,8 @@ mod tests {
         let before = guest(two, disk);
         let started = guest(two, "<disk><alias name='a'/><target dev='vda'/></disk><console/>");
         assert_eq!(started.changes_since(&before), Vec::<&str>::new());
+        let usb = UsbAddress { bus: 1, device: 2 }.to_xml();
+        assert_eq!(guest(two, &format!("{disk}{usb}")), before);
         let other = guest("<vcpu current='1'>2</vcpu>", "<hostdev/>");
         assert_eq!(other.changes_since(&before), ["live disk", "live hostdev", "live vcpu"]);
         assert_eq!(bare.changes_since(&before), Vec::<&str>::new(), "the domain is off");

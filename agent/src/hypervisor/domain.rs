@@ -54,6 +54,8 @@ pub struct DomainSpec {
     pub binding: HostBinding,
     /// The host devices to pass through.
     pub pci_devices: Vec<PciDevice>,
+    /// Whether USB devices of the host are attached while the guest runs.
+    pub has_usb_devices: bool,
     /// Log file for the serial console, or `None` for no console.
     pub console_log: Option<PathBuf>,
 }
@@ -166,6 +168,7 @@ impl DomainSpec {
             nics: Vec::new(),
             binding: HostBinding::default(),
             pci_devices: Vec::new(),
+            has_usb_devices: false,
             console_log: None,
         }
     }

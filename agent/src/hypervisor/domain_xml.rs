@@ -14,6 +14,7 @@ use novacron_protocol::vm::{
 use novacron_protocol::{Generation, Name, VmId};
 
 use super::domain::{DiskKind, DomainCd, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
+use super::usb;
 use super::xml::{Attributes, XmlWriter};
 use pci::PciAddress;
 
@@ -240,6 +241,7 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     xml.close("channel");
     match spec.platform.display {
         DisplayKind::Vnc => render_display(xml, spec),
+        DisplayKind::None if spec.has_usb_devices => render_xhci(xml, spec),
         DisplayKind::None => xml.empty("controller", &[("type", "usb"), ("model", "none")]),
     }
     if spec.platform.sound {
@@ -369,12 +371,7 @@ fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
         // Guests that need i440FX often predate USB 3.
         xml.empty("controller", &[("type", "usb"), ("model", "piix3-uhci")]);
     } else {
-        render_pci_device(
-            xml,
-            "controller",
-            &[("type", "usb"), ("model", "qemu-xhci")],
-            PciAddress::USB,
-        );
+        render_xhci(xml, spec);
     }
     // A tablet reports absolute positions, so the guest's pointer stays under the VNC client's.
     xml.empty("input", &[("type", "tablet"), ("bus", "usb")]);
@@ -382,6 +379,18 @@ fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
         // ARM machines have no PS/2 keyboard.
         xml.empty("input", &[("type", "keyboard"), ("bus", "usb")]);
     }
+}
+
+fn render_xhci(xml: &mut XmlWriter, spec: &DomainSpec) {
+    let mut attributes = vec![("type", "usb"), ("model", "qemu-xhci")];
+    // The default is four ports, of which the tablet and keyboard take two.
+    attributes.extend(spec.has_usb_devices.then_some(("ports", "15")));
+    xml.open("controller", &attributes);
+    if spec.has_usb_devices {
+        xml.empty("alias", &[("name", usb::CONTROLLER_ALIAS)]);
+    }
+    PciAddress::USB.render(xml);
+    xml.close("controller");
 }
 
 /// Renders the XML for hot-plugging a disk.

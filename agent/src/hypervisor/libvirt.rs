@@ -51,6 +51,7 @@ use super::domain_xml::{self, DomainType};
 use super::guest::GuestDriver;
 use super::migrations::MigrationDriver;
 use super::snapshots::SnapshotDriver;
+use super::usb::{self, UsbAddress};
 use super::{
     Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult,
     unsupported,
@@ -395,6 +396,33 @@ impl Hypervisor for Libvirt {
 
     fn adjust(&self, spec: &DomainSpec) -> HypervisorResult<()> {
         self.call(|connection| connection.adjust(spec, self.bridge.as_ref()))
+    }
+
+    fn usb_devices(&self, vm: VmId) -> HypervisorResult<Option<Vec<UsbAddress>>> {
+        self.call(|connection| {
+            Ok(connection.live_definition(vm)?.as_deref().map(usb::attached).transpose()?)
+        })
+    }
+
+    fn attach_usb(&self, vm: VmId, device: UsbAddress) -> HypervisorResult<()> {
+        self.call(|connection| {
+            let domain = connection.domain(vm)?;
+            // The guest may come from a snapshot that predates its USB devices.
+            if !usb::has_controller(&domain.xml_desc(0)?) {
+                let why = "the guest was started without USB devices; restart the VM";
+                return Err(CallError::Refused(why.to_owned()));
+            }
+            domain.attach_device_flags(&device.to_xml(), virt::sys::VIR_DOMAIN_AFFECT_LIVE)?;
+            Ok(())
+        })
+    }
+
+    fn detach_usb(&self, vm: VmId, device: UsbAddress) -> HypervisorResult<()> {
+        self.call(|connection| {
+            let domain = connection.domain(vm)?;
+            domain.detach_device_flags(&device.to_xml(), virt::sys::VIR_DOMAIN_AFFECT_LIVE)?;
+            Ok(())
+        })
     }
 
     fn addresses(&self, vm: VmId) -> HypervisorResult<Vec<IpAddr>> {

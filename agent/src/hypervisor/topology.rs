@@ -149,7 +149,7 @@ fn read_device(sys: &Path, address: HostPciAddress) -> Result<PciDevice, DeviceE
     })
 }
 
-fn parse<T: FromStr>(file: &Path) -> Option<T> {
+pub(super) fn parse<T: FromStr>(file: &Path) -> Option<T> {
     std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 

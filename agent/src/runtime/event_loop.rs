@@ -116,6 +116,7 @@ impl Agent {
                     self.describe();
                 }
                 () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
+                Ok(()) = self.usb_rx.changed() => self.update_usb(),
                 () = self.reporter.report_due() => {}
                 () = self.replication.changed() => {}
                 () = self.stock.changed() => {}
@@ -208,6 +209,14 @@ impl Agent {
             inventory.trash =
                 trash::listings(&self.trash_rx.borrow_and_update(), trash_room(inventory));
         }
+    }
+
+    fn update_usb(&mut self) {
+        if let Some(inventory) = &mut self.inventory {
+            inventory.usb_devices.clone_from(&self.usb_rx.borrow());
+        }
+        // The trash gets the room that the rest of the inventory leaves.
+        self.update_storage();
     }
 
     fn update_networks(&mut self) {
@@ -687,6 +696,7 @@ impl Agent {
             pools,
             pool_reports: self.pool_reports_rx.borrow().clone(),
             dedicated: self.files.topology().clone(),
+            usb_devices: self.usb_rx.borrow().clone(),
             networks: host_info.networks,
             managed_networks: self.executor.network.report(self.config.bridge.is_some()),
             platform: host_info.platform.map(Into::into),

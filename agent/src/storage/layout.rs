@@ -225,6 +225,7 @@ impl VmFiles {
             nics: nics(vm),
             binding: self.binding(vm),
             pci_devices: vm.dedicated.iter().flat_map(|it| &it.devices).cloned().collect(),
+            has_usb_devices: !spec.dedicated.usb.is_empty(),
             console_log: Some(self.of(vm.id).join(CONSOLE)),
             ..DomainSpec::new(vm.id, spec.cpus, spec.memory)
         })

@@ -22,3 +22,31 @@ test("a missing device pool is named, and a VM shows its NUMA node", { tag: "@lo
   await fleet.cli("vm start numa");
   await fleet.cli("vm delete numa");
 });
+
+test("a host offers a USB device, and a VM requests it", { tag: "@long" }, async ({
+  admin: page,
+  fleet,
+}) => {
+  const field = (label: string) => page.getByLabel(label, { exact: true });
+  const host = JSON.parse(await fleet.cli("-o json host list"))[0].name;
+  await page.goto(`/hosts/${host}/usb`);
+  await page.getByRole("button", { name: "Edit offers" }).click();
+  await page.getByRole("button", { name: "Add device" }).click();
+  await field("Name").fill("printer");
+  await field("ID").fill("04b8:0202");
+  await field("Projects").fill("default");
+  await expectAccessible(page);
+  await page.getByRole("button", { name: "Save" }).click();
+  await expect(page.getByRole("row", { name: /printer.*unplugged/i })).toBeVisible();
+
+  await page.goto("/vms/new?project=default&image=shell");
+  await field("Name").fill("till");
+  await page.getByText("Dedicated resources").click();
+  await field("USB devices").fill("printer");
+  await page.getByRole("button", { name: "Create VM" }).click();
+  await expect(page.locator("dt:text-is('USB devices') + dd")).toHaveText("printer");
+  await page.goto("/vms");
+  await fleet.cli("vm start till");
+  await fleet.cli("vm delete till");
+  await fleet.cli(`host usb withdraw ${host} printer`);
+});

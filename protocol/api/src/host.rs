@@ -5,6 +5,7 @@ use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::dedicated::DedicatedPoolView;
 use novacron_protocol::scheduling::rules::Taint;
+use novacron_protocol::scheduling::usb::{NamedUsbDevice, UsbDevice};
 use novacron_protocol::vm::VmState;
 use novacron_protocol::vm::unmanaged::UnmanagedDisk;
 use novacron_protocol::{ByteCount, HostId, Labels, Name, OperationId, UtcTime, VcpuCount, VmId};
@@ -31,6 +32,10 @@ pub struct HostSpec {
     /// The projects whose VMs the host may run or replicate; empty for all. Unchanged if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub projects: Option<Vec<Name>>,
+    /// The USB devices that the host offers to projects. Unchanged if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 64)]
+    pub usb: Option<Vec<NamedUsbDevice>>,
 }
 
 /// Request body of `POST /hosts/{host}/rename`.
@@ -162,6 +167,9 @@ pub struct HostView {
     /// CPUs for pinning, hugepages and device pools. They are not part of `capacity`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dedicated: Vec<DedicatedPoolView>,
+    /// The USB devices that are plugged in, without hubs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub usb_devices: Vec<UsbDevice>,
     /// The host's bridges and libvirt networks; `null` if the agent cannot list them.
     pub networks: Option<HostNetworks>,
     /// The host's physical CPUs; `null` until the agent first connects.

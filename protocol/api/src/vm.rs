@@ -95,7 +95,7 @@ pub struct VmView {
     /// The machine version and CPU that the VM keeps on every host, once it is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PlatformPin>,
-    /// The NUMA nodes, CPUs and PCI devices that the VM has on its host.
+    /// The NUMA nodes, CPUs and devices that the VM has on its host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedicated: Option<DedicatedAssignment>,
     /// Whether the VM was stopped to make room for a VM of higher priority.

@@ -1,17 +1,18 @@
-//! Host resources that a VM does not share: pinned CPUs, hugepages and PCI devices.
+//! Host resources that a VM does not share: pinned CPUs, hugepages, and PCI and USB devices.
 //!
 //! A VM requests [`DedicatedResources`], a host offers a [`DedicatedInventory`], and placement
 //! records a [`DedicatedAssignment`].
 
 mod address;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::address::{CpuSet, HostAddressError, HostPciAddress};
-use crate::limits::{DEVICES_PER_VM_MAX, PCI_FUNCTIONS_MAX};
+use super::usb::UsbSelector;
+use crate::limits::{DEVICES_PER_VM_MAX, PCI_FUNCTIONS_MAX, USB_PER_VM_MAX, USB_TEXT_LEN_MAX};
 use crate::{ByteCount, Name, VcpuCount};
 
 /// Host resources for the exclusive use of a VM.
@@ -28,6 +29,10 @@ pub struct DedicatedResources {
     /// Number of PCI devices, such as GPUs, to pass through from each named device pool.
     #[schema(value_type = BTreeMap<String, u32>)]
     pub devices: BTreeMap<Name, u32>,
+    /// Names of up to 8 USB devices that hosts offer to the VM's project. Each is attached whenever
+    /// it is plugged in.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub usb: Vec<Name>,
 }
 
 /// The size of a hugepage.
@@ -55,7 +60,12 @@ impl HugepageSize {
 
 impl DedicatedResources {
     pub fn is_empty(&self) -> bool {
-        self.node_count() == 0 && self.devices.is_empty()
+        !self.has_pooled() && self.usb.is_empty()
+    }
+
+    /// Whether the VM requests NUMA nodes or PCI devices, which hosts offer to all projects alike.
+    pub fn has_pooled(&self) -> bool {
+        self.node_count() > 0 || !self.devices.is_empty()
     }
 
     /// Number of NUMA nodes to which the VM is bound. Zero if the host's kernel is free to choose.
@@ -63,7 +73,7 @@ impl DedicatedResources {
         self.numa_nodes.map_or(u32::from(self.cpus || self.hugepages.is_some()), u32::from)
     }
 
-    /// Number of requested devices from all pools.
+    /// Number of requested PCI devices from all pools.
     pub fn device_count(&self) -> u32 {
         self.devices.values().fold(0, |sum, count| sum.saturating_add(*count))
     }
@@ -72,7 +82,8 @@ impl DedicatedResources {
     pub fn assignment_len_max(&self, cpus: VcpuCount) -> usize {
         let nodes = self.node_count() as usize * 48;
         let devices = self.device_count() as usize * (24 + 20 * PCI_FUNCTIONS_MAX);
-        if self.is_empty() { 0 } else { 32 + nodes + 3 * cpus.0 as usize + devices }
+        let usb = self.usb.len() * (144 + USB_TEXT_LEN_MAX);
+        if self.is_empty() { 0 } else { 32 + nodes + 3 * cpus.0 as usize + devices + usb }
     }
 
     /// Returns the first invalid field and its error, for a VM of the given size.
@@ -83,6 +94,10 @@ impl DedicatedResources {
                 "devices",
                 format!("must be at least 1 per pool and at most {limit} in all"),
             ));
+        }
+        if self.usb.len() > USB_PER_VM_MAX || BTreeSet::from_iter(&self.usb).len() < self.usb.len()
+        {
+            return Some(("usb", format!("must be at most {USB_PER_VM_MAX} different names")));
         }
         let nodes = self.node_count().max(1);
         if !cpus.0.is_multiple_of(nodes) {
@@ -105,6 +120,7 @@ impl fmt::Display for DedicatedResources {
         parts.extend(self.hugepages.map(|size| format!("{size} hugepages")));
         parts.extend(self.numa_nodes.map(|count| format!("{count} NUMA node(s)")));
         parts.extend(self.devices.iter().map(|(pool, count)| format!("{count} x {pool}")));
+        parts.extend(self.usb.iter().map(|name| format!("USB device {name}")));
         f.write_str(&parts.join(", "))
     }
 }
@@ -186,6 +202,10 @@ pub struct DedicatedAssignment {
     /// One entry per NUMA node of the guest.
     pub nodes: Vec<NodeAssignment>,
     pub devices: Vec<PciDevice>,
+    /// What each requested USB device's name means on this host.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, UsbSelector>)]
+    pub usb: BTreeMap<Name, UsbSelector>,
 }
 
 /// A VM's share of one host NUMA node.
@@ -205,14 +225,15 @@ impl fmt::Display for DedicatedAssignment {
             _ => format!("node {node} (CPUs {})", cpus.iter().copied().collect::<CpuSet>()),
         });
         let devices = self.devices.iter().flat_map(|it| &it.functions).map(ToString::to_string);
-        f.write_str(&nodes.chain(devices).collect::<Vec<_>>().join(", "))
+        let usb = self.usb.iter().map(|(name, selector)| format!("{name} ({selector})"));
+        f.write_str(&nodes.chain(devices).chain(usb).collect::<Vec<_>>().join(", "))
     }
 }
 
 /// The total and free amounts of one dedicated resource on a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DedicatedPoolView {
-    /// `cpus`, `hugepages-SIZE` or `devices/POOL`.
+    /// `cpus`, `hugepages-SIZE`, `devices/POOL` or `usb/NAME`.
     pub resource: String,
     /// The NUMA node of CPUs and hugepages.
     pub node: Option<u16>,

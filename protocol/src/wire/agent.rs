@@ -15,7 +15,7 @@ use crate::limits::{
     NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX,
     PLATFORM_NAMES_MAX, POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
     REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, TRASH_LISTING_BYTES_MAX,
-    VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    USB_PER_HOST_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
@@ -156,6 +156,7 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
     inventory.managed_networks.as_deref().map_or(Ok(()), check_managed_networks)?;
     check_dedicated(&inventory.dedicated)?;
+    check_count("USB devices", inventory.usb_devices.len(), USB_PER_HOST_MAX)?;
     let offered = inventory.cloud.as_deref().map_or(0, CloudOffer::longest_list);
     check_count("entries of a cloud offer", offered, OFFER_ENTRIES_MAX)?;
     let error = inventory.cloud.as_ref().and_then(|offer| offer.error.as_ref());

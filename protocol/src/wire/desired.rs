@@ -58,7 +58,7 @@ pub struct DesiredVm {
     /// Overrides the spec's `machine` and `cpu_model`. `None` if the host reports no platform.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PlatformPin>,
-    /// The VM's NUMA nodes, CPUs and PCI devices on this host.
+    /// The VM's NUMA nodes, CPUs and devices on this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedicated: Option<Box<DedicatedAssignment>>,
     /// Whether the VM has lost its reservation to a preemption. The control plane reads this back

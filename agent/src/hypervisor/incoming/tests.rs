@@ -95,6 +95,9 @@ fn source_cannot_name_a_resource_of_this_host() {
             .to_owned(),
         "<filesystem><source dir='/foreign'/></filesystem>".to_owned(),
         "<hostdev><source><address bus='foreign'/></source></hostdev>".to_owned(),
+        "<hostdev type='usb'><source><address bus='1' device='2'/></source>\
+         <alias name='ua-usb-foreign'/></hostdev>"
+            .to_owned(),
         "<serial type='file'><source path='/foreign'/><log file='/foreign'/></serial>".to_owned(),
         "<channel type='unix'><source path='/foreign'/></channel>".to_owned(),
         "<rng model='virtio'><backend model='random'>/foreign</backend></rng>".to_owned(),

@@ -23,7 +23,7 @@ use crate::disk::{DiskLocation, free_in};
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION, source};
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::xml::element;
-use crate::hypervisor::{DomainDisk, DomainSpec};
+use crate::hypervisor::{DomainDisk, DomainSpec, usb};
 
 /// A file system with less free space than this counts as full.
 const FULL_BYTES: u64 = 1 << 20;
@@ -86,6 +86,11 @@ impl Connection {
             return Err(CallError::Refused(format!("snapshot {name} already exists")));
         }
         let now = domain.xml_desc(0)?;
+        // A revert would attach whichever device has the recorded number by then.
+        if domain.is_active()? && usb::has_controller(&now) {
+            let why = "a running VM with USB devices cannot have a snapshot taken; stop it first";
+            return Err(CallError::Refused(why.to_owned()));
+        }
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
         let locations: Vec<DiskLocation> = own().filter_map(source::of_disk).collect();
         let has_memory = domain.is_active()? && !now.contains(PFLASH) && !has_native(&locations);

@@ -1,4 +1,4 @@
-//! The options of `novacron vm create` for pinned CPUs, hugepages and PCI devices.
+//! The options of `novacron vm create` for pinned CPUs, hugepages, and PCI and USB devices.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,9 @@ pub(super) struct DedicatedArgs {
     /// Pass through PCI devices, such as GPUs, from this device pool (repeatable)
     #[arg(long = "device", value_name = "POOL[=COUNT]", value_parser = parse_device)]
     devices: Vec<(Name, u16)>,
+    /// Attach the USB device that a host offers under this name (repeatable)
+    #[arg(long, value_name = "NAME")]
+    usb: Vec<Name>,
 }
 
 impl DedicatedArgs {
@@ -34,6 +37,7 @@ impl DedicatedArgs {
             ("hugepages", json!(self.hugepages)),
             ("numa_nodes", json!(self.numa_nodes)),
             ("devices", json!((!devices.is_empty()).then_some(&devices))),
+            ("usb", json!((!self.usb.is_empty()).then_some(&self.usb))),
         ] {
             // The API reports a `dedicated` that is not an object.
             if !value.is_null()
@@ -58,8 +62,13 @@ mod tests {
     #[test]
     fn repeated_devices_add_up_and_other_fields_of_the_file_stay() {
         let devices = ["gpu", "nic", "gpu=2"].map(|text| parse_device(text).unwrap()).into();
-        let args =
-            DedicatedArgs { dedicated_cpus: false, hugepages: None, numa_nodes: None, devices };
+        let args = DedicatedArgs {
+            dedicated_cpus: false,
+            hugepages: None,
+            numa_nodes: None,
+            devices,
+            usb: Vec::new(),
+        };
         let mut spec = json!({ "dedicated": { "cpus": true } });
         args.add_to(spec.as_object_mut().unwrap());
         assert_eq!(spec["dedicated"], json!({ "cpus": true, "devices": { "gpu": 3, "nic": 1 } }));

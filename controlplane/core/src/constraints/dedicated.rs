@@ -1,14 +1,16 @@
-//! Chooses the NUMA nodes, cores and PCI devices of a VM on a host.
+//! Chooses the NUMA nodes, cores, and PCI and USB devices of a VM on a host.
 //!
 //! A host's free resources are its inventory minus the assignments of its VMs. They are computed
 //! only for VMs that request dedicated resources.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use novacron_protocol::scheduling::dedicated::{
     CpuSet, DedicatedAssignment, DedicatedInventory, DedicatedPoolView, HugepageSize,
     NodeAssignment, NumaNode, PciDevice,
 };
+use novacron_protocol::scheduling::usb::UsbSelector;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, HostId, Name, VmId};
 
@@ -31,6 +33,10 @@ pub enum DedicatedShortage {
     Hugepages { nodes: u32, wanted: ByteCount, size: HugepageSize },
     #[error("it lacks {nodes} NUMA node(s) with enough CPUs and {wanted} of free memory")]
     Memory { nodes: u32, wanted: ByteCount },
+    #[error("it offers no USB device {0} to the VM's project")]
+    UsbMissing(Name),
+    #[error("its USB device {0} belongs to another VM")]
+    UsbTaken(Name),
 }
 
 /// Returns the dedicated resource that `host` lacks for `vm`, if any. Resources that the VM already
@@ -39,20 +45,26 @@ pub fn shortage(state: &State, vm: &Vm, host: &Host) -> Option<DedicatedShortage
     if !vm.needs_assignment() {
         return None;
     }
-    choose(&vm.spec, &free(state, host, Some(vm.meta.id))).err()
+    choose_on(state, vm, host).err()
 }
 
-/// Returns the dedicated resource that `host` would lack for `spec` even without other VMs.
-pub(crate) fn shortage_if_empty(spec: &VmSpec, host: &Host) -> Option<DedicatedShortage> {
-    choose(spec, &host.status.inventory.as_ref()?.dedicated).err()
+/// Returns the dedicated resource that `host` would lack for `vm` even without other VMs.
+pub(crate) fn shortage_if_empty(vm: &Vm, host: &Host) -> Option<DedicatedShortage> {
+    choose(vm, host, &host.status.inventory.as_ref()?.dedicated).err()
 }
 
 /// Lists the total and free amount of each dedicated resource of `host`.
 pub fn pools(state: &State, host: &Host) -> Vec<DedicatedPoolView> {
     let Some(inventory) = &host.status.inventory else { return Vec::new() };
     let totals = amounts(&inventory.dedicated);
+    let usb = host.spec.usb.iter().map(|device| DedicatedPoolView {
+        resource: format!("usb/{}", device.name),
+        node: None,
+        total: 1,
+        free: usb_holder(state, host, &device.name).is_none().into(),
+    });
     if totals.iter().all(|(.., total)| *total == 0) {
-        return Vec::new();
+        return usb.collect();
     }
     let pairs = totals.into_iter().zip(amounts(&free(state, host, None)));
     pairs
@@ -63,7 +75,14 @@ pub fn pools(state: &State, host: &Host) -> Vec<DedicatedPoolView> {
             free,
         })
         .filter(|pool| pool.total > 0)
+        .chain(usb)
         .collect()
+}
+
+/// Returns the VM that has the USB device `name` of `host`.
+pub(crate) fn usb_holder<'a>(state: &'a State, host: &Host, name: &Name) -> Option<&'a Vm> {
+    let id = host.meta.id;
+    state.vms_on(id).find(|vm| vm.assignment_on(id).is_some_and(|it| it.usb.contains_key(name)))
 }
 
 /// Lists each resource in `inventory` with its NUMA node and amount.
@@ -88,7 +107,7 @@ impl State {
         let is_affected = |vm: &&Vm| vm.needs_assignment() || !vm.status.dedicated.is_empty();
         let Some(vm) = self.vm(id).filter(is_affected) else { return };
         let host = self.host(host_id).filter(|_| vm.needs_assignment());
-        let chosen = host.and_then(|host| choose(&vm.spec, &free(self, host, Some(id))).ok());
+        let chosen = host.and_then(|host| choose_on(self, vm, host).ok());
         let other = vm.hosts().find(|other| *other != host_id);
         self.resources.vms.modify(id, self.applied, |_, status| {
             status.dedicated.retain(|(host, _)| Some(*host) == other);
@@ -126,10 +145,35 @@ fn free(state: &State, host: &Host, except: Option<VmId>) -> DedicatedInventory 
     free
 }
 
+/// Chooses among the resources of `host` that no other VM has.
+fn choose_on(
+    state: &State,
+    vm: &Vm,
+    host: &Host,
+) -> Result<DedicatedAssignment, DedicatedShortage> {
+    let chosen = choose(vm, host, &free(state, host, Some(vm.meta.id)))?;
+    let is_taken =
+        |name: &&Name| usb_holder(state, host, name).is_some_and(|it| it.meta.id != vm.meta.id);
+    match chosen.usb.keys().find(is_taken) {
+        Some(name) => Err(DedicatedShortage::UsbTaken(name.clone())),
+        None => Ok(chosen),
+    }
+}
+
+/// Returns those of the USB devices of `vm` that `host` offers to it. An unplugged device counts too,
+/// so that a loose cable never keeps a VM from running.
+pub(crate) fn offered_usb(vm: &Vm, host: &Host) -> BTreeMap<Name, UsbSelector> {
+    let names = vm.spec.dedicated.usb.iter();
+    let offered = names.filter_map(|name| host.spec.usb_for(&vm.meta.project, name));
+    offered.map(|it| (it.name.clone(), it.selector.clone())).collect()
+}
+
 fn choose(
-    spec: &VmSpec,
+    vm: &Vm,
+    host: &Host,
     free: &DedicatedInventory,
 ) -> Result<DedicatedAssignment, DedicatedShortage> {
+    let spec = &vm.spec;
     let nodes = choose_nodes(spec, free)?;
     let mut devices = Vec::new();
     for (pool, &wanted) in &spec.dedicated.devices {
@@ -142,7 +186,11 @@ fn choose(
         offered.sort_by_key(|it| (nodes.iter().all(|own| Some(own.node) != it.node), it.node));
         devices.extend(offered.into_iter().take(wanted as usize).cloned());
     }
-    Ok(DedicatedAssignment { nodes, devices })
+    let usb = offered_usb(vm, host);
+    match spec.dedicated.usb.iter().find(|name| !usb.contains_key(*name)) {
+        Some(name) => Err(DedicatedShortage::UsbMissing(name.clone())),
+        None => Ok(DedicatedAssignment { nodes, devices, usb }),
+    }
 }
 
 /// Prefers nodes with the requested devices. Among those, pinned VMs take the fullest node that

@@ -296,7 +296,7 @@ pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Filte
     reasons.retain(|reason| !is_busy(reason));
     // A reboot is no reason to copy the disks again to another host.
     reasons.retain(|reason| known.is_none() || *reason != FilterReason::ShuttingDown);
-    reasons.extend(dedicated::shortage_if_empty(&vm.spec, host).map(FilterReason::Dedicated));
+    reasons.extend(dedicated::shortage_if_empty(vm, host).map(FilterReason::Dedicated));
     reasons.extend(encryption_conflict(state, vm, host));
     if vm.hosts().any(|its| its == host.meta.id) {
         reasons.insert(0, FilterReason::CurrentHost);

@@ -12,6 +12,7 @@ use novacron_protocol::limits::HOSTS_MAX;
 use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
+use novacron_protocol::scheduling::usb::NamedUsbDevice;
 use novacron_protocol::site::register::VoterId;
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
 use novacron_protocol::storage::pool::{LockSupport, PoolHealth, PoolReport};
@@ -61,6 +62,9 @@ pub struct HostSpec {
     pub projects: Vec<Name>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bmc: Option<Box<HostBmc>>,
+    /// The USB devices that the host offers to projects.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub usb: Vec<NamedUsbDevice>,
 }
 
 /// A host's baseboard management controller.
@@ -75,6 +79,11 @@ impl HostSpec {
     pub fn admits(&self, project: &Name) -> bool {
         self.projects.is_empty() || self.projects.contains(project)
     }
+
+    /// Returns the USB device called `name`, if the VMs of `project` may use it.
+    pub fn usb_for(&self, project: &Name, name: &Name) -> Option<&NamedUsbDevice> {
+        self.usb.iter().find(|it| it.name == *name && it.projects.contains(project))
+    }
 }
 
 impl Spec for HostSpec {
@@ -84,6 +93,10 @@ impl Spec for HostSpec {
     const NOUN: &str = "host";
     const LIMIT: usize = HOSTS_MAX;
     const SINCE: Version = Version::FIRST;
+
+    fn version(&self) -> Version {
+        if self.usb.is_empty() { Self::SINCE } else { Version::FEDERATION }
+    }
 
     fn keys(host: &Host) -> Vec<HostKey> {
         let keys = [

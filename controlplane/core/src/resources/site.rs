@@ -1,17 +1,19 @@
 //! Sites, their voters, and the standby hosts of their VMs.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use novacron_protocol::limits::SITES_MAX;
 use novacron_protocol::network::mac::MacAddress;
+use novacron_protocol::scheduling::usb::UsbSelector;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::site::register::Register;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::PlatformPin;
 use novacron_protocol::wire::site::FailoverPlan;
-use novacron_protocol::{Generation, HostId, ObjectId};
+use novacron_protocol::{Generation, HostId, Name, ObjectId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Object, Spec};
@@ -47,6 +49,9 @@ pub struct Standby {
     /// The hardware that the VM gets there, if that host cannot provide the VM's pin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PlatformPin>,
+    /// What the names of the VM's USB devices mean there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub usb: BTreeMap<Name, UsbSelector>,
 }
 
 /// An address that only one VM may have.

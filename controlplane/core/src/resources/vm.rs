@@ -65,8 +65,8 @@ impl Spec for VmSpec {
 
     fn version(&self) -> Version {
         match self.placement.cloud {
-            CloudPolicy::Never => Self::SINCE,
-            CloudPolicy::Overflow | CloudPolicy::Explicit => Version::FEDERATION,
+            CloudPolicy::Never if self.dedicated.usb.is_empty() => Self::SINCE,
+            _ => Version::FEDERATION,
         }
     }
 

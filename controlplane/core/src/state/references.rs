@@ -118,7 +118,10 @@ references! {
         Project: Refuse if |token, project| token.spec.projects.contains(project.name) && token.uses_left() > 0,
     }
     Host(hosts) {
-        Project: Refuse if |host, project| host.spec.projects.contains(project.name),
+        Project: Refuse if |host, project| {
+            host.spec.projects.contains(project.name)
+                || host.spec.usb.iter().any(|device| device.projects.contains(project.name))
+        },
         Secret: Refuse if |host, secret| {
             host.spec.credentials.as_ref().is_some_and(|own| secret.is(&own.project, &own.name))
         },

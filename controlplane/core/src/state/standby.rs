@@ -1,6 +1,7 @@
 //! The VMs that a host may take over, and their part of its desired set.
 
 use novacron_protocol::limits::{DESIRED_BYTES_MAX, DESIRED_SITE_BYTES_MAX};
+use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::site::FailoverPlan;
 use novacron_protocol::{ByteCount, HostId};
@@ -55,7 +56,9 @@ impl Vm {
         let standby = self.status.standby.as_deref()?;
         let plan = FailoverPlan { partner: self.status.host?, ..standby.plan.clone() };
         let desired = self.desired();
+        let usb = || DedicatedAssignment { usb: standby.usb.clone(), ..Default::default() };
         Some(DesiredVm {
+            dedicated: (!standby.usb.is_empty()).then(|| usb().into()),
             pin: standby.pin.clone().or(desired.pin.clone()),
             action: None,
             disk_move: None,

@@ -30,6 +30,7 @@ mod site_repositories;
 mod site_voters;
 mod sites;
 mod trash;
+mod usb;
 mod volume_moves;
 mod witness_hosts;
 

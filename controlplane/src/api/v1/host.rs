@@ -61,6 +61,7 @@ impl Updatable for HostSpec {
             site: self.site.clone(),
             labels: self.labels.clone(),
             projects: Some(self.projects.clone()).filter(|it| !it.is_empty()),
+            usb: Some(self.usb.clone()).filter(|it| !it.is_empty()),
         }
     }
 
@@ -79,10 +80,17 @@ impl Updatable for HostSpec {
         if let Some(projects) = input.projects {
             self.projects = projects;
         }
+        if let Some(usb) = input.usb {
+            self.usb = usb;
+        }
         Ok(())
     }
 
     fn authorize(ctx: &RequestContext, old: Option<&Self>, new: &Self) -> Result<(), ApiError> {
+        if old.is_none_or(|old| old.usb != new.usb) {
+            let state = ctx.api.cluster.state();
+            ctx.caller.require(&state, Verb::Write, AccessKind::HostDevices, None)?;
+        }
         // These decide which VMs and keys the host gets.
         if old.is_some_and(|old| {
             (&old.site, &old.labels, &old.projects) == (&new.site, &new.labels, &new.projects)

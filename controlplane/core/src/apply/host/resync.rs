@@ -569,7 +569,10 @@ impl Transaction<'_> {
                     )),
             trash: held.trash,
             // The standby host may report later, and may have taken the VM over.
-            standby: held.failover.clone().map(|plan| Standby { plan: *plan, pin: None }.into()),
+            standby: held
+                .failover
+                .clone()
+                .map(|plan| Standby { plan: *plan, pin: None, usb: BTreeMap::new() }.into()),
             released_at: held.failover.as_ref().map(|plan| plan.released_at).unwrap_or_default(),
             ..StoredVmStatus::default()
         };

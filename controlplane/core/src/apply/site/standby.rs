@@ -12,7 +12,7 @@ use novacron_protocol::{HostId, Millis, VmId};
 
 use super::SiteInputs;
 use crate::apply::transaction::Transaction;
-use crate::constraints::{colocation, platform};
+use crate::constraints::{colocation, dedicated, platform};
 use crate::outcome::Rejection;
 use crate::resources::backup::catalog::Backup;
 use crate::resources::host::Host;
@@ -133,7 +133,7 @@ impl Transaction<'_> {
             let status = &host.status;
             let platform = status.inventory.as_ref().and_then(|it| it.platform.clone());
             let is_unverified = (status.needs_resync, status.may_be_reinstalled);
-            (status.connectivity, status.location, is_unverified, platform)
+            (status.connectivity, status.location, is_unverified, platform, host.spec.usb.clone())
         };
         let hosts = self.resources.hosts.changes_since(&before.hosts);
         let hosts = hosts.filter(|it| it.old.map(facts) != it.new.map(facts)).map(|it| it.id);
@@ -188,7 +188,8 @@ impl Transaction<'_> {
         let pin = vm.status.pin.as_ref().filter(|_| !platform::keeps_pin(vm, host));
         let pin = pin.and_then(|_| self.pin_on(vm, host));
         let (partner, released_at) = (host.meta.id, vm.status.released_at);
-        Some(Standby { plan: FailoverPlan { partner, disks, is_armed, released_at }, pin })
+        let plan = FailoverPlan { partner, disks, is_armed, released_at };
+        Some(Standby { plan, pin, usb: dedicated::offered_usb(vm, host) })
     }
 
     /// Returns the highest sequence number among the backups of `vm` in the catalog and the trash.
@@ -206,9 +207,9 @@ impl Transaction<'_> {
 
     fn choose_standby(&self, vm: &Vm) -> Option<&Host> {
         let own = self.host_of(vm)?;
-        // Only the control plane can assign dedicated resources.
+        // Only the control plane can choose from a pool of dedicated resources.
         let is_eligible = vm.spec.ha.fails_over()
-            && vm.spec.dedicated.is_empty()
+            && !vm.spec.dedicated.has_pooled()
             && vm.status.target != TargetState::Absent
             && own.status.connectivity != Connectivity::Down
             && self.sites.voters.contains_key(own.site_name());

@@ -174,6 +174,10 @@ impl Vm {
             let reason = "it has PCI devices; stop it and remove `dedicated.devices` first";
             return MigrationReadiness::Blocked(reason.to_owned());
         }
+        if self.status.target != TargetState::Absent && !self.spec.dedicated.usb.is_empty() {
+            let reason = "it has USB devices; stop it and remove `dedicated.usb` first";
+            return MigrationReadiness::Blocked(reason.to_owned());
+        }
         let reason = match observed {
             ObservedState::Known { reason, .. } => reason,
             ObservedState::Absent | ObservedState::Unknown { .. } => "",

@@ -187,7 +187,7 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
         *free.entry(pool.resource).or_default() += pool.free;
     }
     let free = free.into_iter().map(|(name, free)| ([("resource", name)], ConstGauge::new(free)));
-    let help = "Free dedicated CPUs, hugepages and PCI devices on connected hosts, by `resource`";
+    let help = "Free dedicated CPUs, hugepages and devices on connected hosts, by `resource`";
     out.family("novacron_dedicated_free", help, free)?;
     let nodes = state.open_upgrade().into_iter().flat_map(|it| &it.nodes).map(|node| node.state);
     let nodes = count_by("state", UpgradeNodeState::VARIANTS.iter().copied(), nodes);

@@ -1,8 +1,8 @@
-// The fields of the VM form for pinned CPUs, hugepages and PCI devices.
+// The fields of the VM form for pinned CPUs, hugepages, and PCI and USB devices.
 
 import { useState } from "react";
 import * as bounds from "~/api/bounds";
-import { CheckboxField, NumberField, SelectField, TextField } from "~/ui";
+import { CheckboxField, ListField, NumberField, SelectField, TextField } from "~/ui";
 import type { SpecProps } from "../../vm-form/binding";
 import { formatDevices, parseDevices } from "./devices";
 
@@ -10,6 +10,7 @@ import { formatDevices, parseDevices } from "./devices";
 export function DedicatedFields({ spec }: SpecProps) {
   const dedicated = spec.child("dedicated");
   const devices = dedicated.field<Record<string, number>>("devices", {});
+  const usb = dedicated.field<string[]>("usb", []);
   const [typed, setTyped] = useState("");
   const stored = formatDevices(devices.value);
   return (
@@ -23,6 +24,12 @@ export function DedicatedFields({ spec }: SpecProps) {
           setTyped(text);
           devices.onChange(text ? parseDevices(text) : undefined);
         }}
+      />
+      <ListField
+        label="USB devices"
+        hint="Names that hosts offer to the project, separated by commas"
+        {...usb}
+        onChange={(names) => usb.onChange(names.length > 0 ? names : undefined)}
       />
       <SelectField label="Hugepages" {...dedicated.choice("hugepages", ["2MiB", "1GiB"], "None")} />
       <NumberField

@@ -31,7 +31,8 @@ export function VmDedicatedCard({ vm }: { vm: Schema<"VmView"> }) {
   const request = vm.spec.dedicated;
   const pools = formatDevices(request?.devices);
   const isBound = Boolean(request?.cpus || request?.hugepages || request?.numa_nodes);
-  if (!isBound && !pools) return null;
+  const usb = request?.usb?.join(", ") ?? "";
+  if (!isBound && !pools && !usb) return null;
   const nodes = vm.dedicated?.nodes ?? [];
   const addresses = vm.dedicated?.devices.flatMap((it) => it.functions);
   return (
@@ -43,6 +44,7 @@ export function VmDedicatedCard({ vm }: { vm: Schema<"VmView"> }) {
           request?.hugepages && ["Hugepages", request.hugepages],
           pools !== "" && ["Device pools", pools],
           pools !== "" && ["PCI addresses", addresses?.join(", ")],
+          usb !== "" && ["USB devices", usb],
         ]}
       />
     </Card>
