@@ -112,7 +112,9 @@ test("a host's page lists the drives that its agent finds", { tag: "@long" }, as
   }
 });
 
-test("an LVM pool is created, and offered for a host's drives", { tag: "@long" }, async ({ admin }) => {
+test("an LVM pool is created, and offered for a host's drives", { tag: "@long" }, async ({
+  admin,
+}) => {
   const dialog = admin.getByRole("dialog");
   await admin.goto("/pools");
   await admin.getByRole("button", { name: "Create pool" }).click();

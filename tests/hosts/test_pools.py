@@ -149,6 +149,23 @@ def test_drive_with_data_is_erased_only_if_it_is_named_and_unused(fleet):
         fleet.cli("pool delete zfs")
 
 
+def test_exported_zfs_pool_is_not_offered_for_erasure(fleet):
+    if not fleet.has_zfs:
+        pytest.skip("this host has no ZFS")
+    [host, *_], spare = fleet.hosts, drive(fleet, "spare")
+    host.run(f"zpool create -m none old {spare}; zpool export old; udevadm trigger --settle {spare}1")
+    fleet.cli(f"pool create old --zfs old {ON_H1}")
+    with pytest.raises(CommandError, match=f"to keep its data, run: {(command := f'zpool import -f -d {spare}1 old')}"):
+        fleet.cli("pool format old --host h1 --drive spare --erase spare")
+    wait_for("the hint", lambda: command in fleet.cli("pool show old"))
+    host.run(command)
+    fleet.create("db", "--pool old")
+    fleet.cli("vm delete db")
+    wait_for("the trash", lambda: [fleet.cli(f"trash purge {it['id']}") for it in fleet.json("trash list") if "old" in it["pools"]])
+    wait_for("the deletion", lambda: fleet.cli("pool delete old"))
+    host.run(f"zpool destroy old; wipefs --all {spare}1 {spare}")
+
+
 def test_full_pool_pauses_its_guest_until_there_is_space(fleet):
     [host, *_] = fleet.hosts
     fleet.create("db", ON_H1, 'disks = [{ name = "data", size = "16MiB", pool = "lvm" }]\n')
@@ -180,6 +197,7 @@ def test_power_cut_with_a_lost_drive_keeps_the_data_and_activates_nothing_of_a_g
     # A revert was cut off between removing the disk and renaming its successor.
     fleet.cli("vm disk attach lvm data --size 4MiB --pool lvm")
     wait_for("the disk", lambda: fleet.guest("lvm", f"ls {DATA_DEVICE}").startswith("/dev"))
+    fleet.cli("vm snapshot create lvm before")
     data["lvm"], volume = fleet.write("lvm"), device_of(fleet, "lvm", "datadata").removeprefix("/dev/")
     host.run(f"systemctl kill --signal=STOP novacron-agent; lvrename {volume} {volume}.next; sync")
     host.cut_power()
@@ -189,6 +207,9 @@ def test_power_cut_with_a_lost_drive_keeps_the_data_and_activates_nothing_of_a_g
     host.power_on()
 
     assert {pool: fleet.read(pool) for pool in pools} == data
+    with pytest.raises(CommandError, match="cannot change"):
+        fleet.cli("vm snapshot revert lvm before")
+    assert fleet.read("lvm") == data["lvm"]
     active = host.run("udevadm settle; dmsetup ls; cat /proc/mdstat")
     assert "guest" not in active and "md1" not in active and "md9" not in active
     fleet.cli("host disks h1")

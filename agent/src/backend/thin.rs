@@ -79,7 +79,7 @@ impl ThinBackend {
         self.pool.change(|_| Ok(vec![ThinStep::Create { name, size, labels }]))?;
         let disk = ThinDisk::new(&self.pool, draft.name().to_owned());
         fill(&disk)?;
-        File::open(disk.path()).and_then(|it| it.sync_all()).map_err(failed(disk.path()))?;
+        disk.flush()?;
         self.pool.replace(&role.name(key), true, |_, to| {
             Ok(ThinStep::Rename { from: draft.name().to_owned(), to })
         })
@@ -93,6 +93,14 @@ impl ThinBackend {
 
     /// Removes the volumes that `select` chooses, with their snapshots.
     fn remove_where(&self, select: impl Fn(&str, &ThinVolume) -> bool) -> StorageResult<()> {
+        let listing = self.pool.listing()?;
+        for (name, disk) in listing.volumes.iter().filter(|(name, it)| select(name, it)) {
+            // An open volume cannot be removed, so it must not lose its snapshots either.
+            let has_snapshots = listing.volumes.values().any(|it| naming::is_snapshot_of(it, disk));
+            if has_snapshots && self.pool.is_open(name)? {
+                return Err(StorageError::Refused(format!("{} is in use", self.pool.device(name))));
+            }
+        }
         self.pool.change(|listing| {
             let chosen = listing.volumes.iter().filter(|(name, volume)| select(name, volume));
             Ok(chosen.flat_map(|(name, _)| removal(listing, name)).collect())
@@ -111,13 +119,16 @@ impl StorageBackend for ThinBackend {
 
     fn space(&self) -> StorageResult<PoolSpace> {
         let listing = self.pool.latest_listing()?;
+        let used_by = |is_counted: fn(&str) -> bool| -> ByteCount {
+            let disks = listing.volumes.iter().filter(|(name, it)| {
+                VolumeRole::Disk.key(name, it).is_some_and(|key| is_counted(&key.folder))
+            });
+            disks.map(|(_, it)| it.used.min(it.size)).sum()
+        };
         // Like snapshots, retained disks take space that no VM is charged for.
-        let is_charged = |key: PoolKey| key.folder != BASES && key.folder != RETAINED;
-        let disks = listing.volumes.iter();
-        let disks =
-            disks.filter(|(name, it)| VolumeRole::Disk.key(name, it).is_some_and(is_charged));
-        // Clones count the blocks that they share more than once.
-        let taken = disks.map(|(_, it)| it.used.min(it.size)).sum::<ByteCount>().min(listing.used);
+        let charged = used_by(|folder| folder != BASES && folder != RETAINED);
+        // Clones count the blocks that they share more than once, and may yet overwrite them all.
+        let taken = charged.min(listing.used.saturating_sub(used_by(|folder| folder == BASES)));
         Ok(PoolSpace { capacity: listing.free + taken, free: listing.free })
     }
 

@@ -41,6 +41,12 @@ pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
     /// Returns the names of the snapshots, which are none if the disk is missing.
     fn snapshots(&self) -> StorageResult<Vec<String>>;
 
+    /// Waits until the pool is idle, and fails if it cannot take or revert a snapshot. It precedes
+    /// steps for which the guest must stop.
+    fn prepare_change(&self) -> StorageResult<()> {
+        Ok(())
+    }
+
     /// Takes a snapshot. A block device may be open.
     fn add_snapshot(&self, name: &str) -> StorageResult<()>;
 

@@ -29,6 +29,8 @@ pub(crate) const PINNED: &str = "pinned";
 /// A pool is short of space with less than a tenth free, or this much if that is less. Guests need
 /// longer than [`DIRECTORY_INTERVAL`] to write it.
 const RESERVE_MAX: ByteCount = ByteCount::gib(8);
+/// Like [`RESERVE_MAX`], for an LVM or ZFS pool, which is measured a tenth as often.
+const THIN_RESERVE_MAX: ByteCount = ByteCount::gib(80);
 /// Free space below which a failure to write a record is blamed on the full pool.
 const FULL_BYTES: u64 = 1 << 20;
 /// Interval between checks of a directory's free space.
@@ -328,7 +330,8 @@ fn shortage(backend: &dyn StorageBackend) -> StorageResult<ByteCount> {
     let Some(dir) = backend.dir() else {
         // Such a pool is measured less often.
         let space = backend.space()?;
-        return Ok(ByteCount(space.capacity.0 / 10).saturating_sub(space.free));
+        let max = if backend.is_shared() { u64::MAX } else { THIN_RESERVE_MAX.0 };
+        return Ok(ByteCount((space.capacity.0 / 10).min(max)).saturating_sub(space.free));
     };
     let found = rustix::fs::statvfs(dir).map_err(|error| {
         StorageError::Refused(format!("cannot measure {}: {error}", dir.display()))

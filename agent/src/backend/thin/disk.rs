@@ -1,5 +1,6 @@
 //! A thin volume as a disk. Each of its snapshots is an inactive clone.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -7,8 +8,8 @@ use novacron_protocol::{ByteCount, ObjectId};
 use uuid::Uuid;
 
 use super::engine::{Labels, ThinListing, ThinStep};
-use super::naming;
 use super::pool::{ThinPoolHandle, cloning};
+use super::{failed, naming};
 use crate::disk::native::{NativeDisk, NativeSource};
 use crate::disk::{StorageError, StorageResult};
 
@@ -32,6 +33,10 @@ impl ThinDisk {
 
     pub(super) fn path(&self) -> &Path {
         Path::new(&self.path)
+    }
+
+    pub(super) fn flush(&self) -> StorageResult<()> {
+        File::open(self.path()).and_then(|it| it.sync_all()).map_err(failed(self.path()))
     }
 
     /// Returns the name and labels of the volume for a snapshot, which need not exist.
@@ -69,7 +74,16 @@ impl NativeDisk for ThinDisk {
         Ok(own.filter_map(naming::snapshot_name).map(str::to_owned).collect())
     }
 
+    fn prepare_change(&self) -> StorageResult<()> {
+        self.flush()?;
+        let draft = self.pool.new_draft();
+        let (from, name, labels) = (self.name.clone(), draft.name().to_owned(), Labels::new());
+        self.pool.change(|_| Ok(vec![ThinStep::Clone { from, name, labels, is_active: false }]))
+    }
+
     fn add_snapshot(&self, name: &str) -> StorageResult<()> {
+        // ZFS leaves out what is in the page cache, and the cache mode `unsafe` never flushes that.
+        self.flush()?;
         self.pool.change(|listing| {
             let (from, (name, labels)) = (self.name.clone(), self.snapshot(listing, name)?);
             Ok(vec![ThinStep::Clone { from, name, labels, is_active: false }])

@@ -26,6 +26,7 @@ pub(super) struct ThinListing {
     pub(super) owner: Option<String>,
     /// If not, the space is unknown.
     pub(super) is_active: bool,
+    /// The space that NovaCron's volumes take together.
     pub(super) used: ByteCount,
     pub(super) free: ByteCount,
     pub(super) volumes: BTreeMap<String, ThinVolume>,

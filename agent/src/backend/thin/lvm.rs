@@ -6,6 +6,7 @@
 use std::io;
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
 
 use novacron_protocol::storage::drive::Redundancy;
 use novacron_protocol::{ByteCount, LocalName};
@@ -22,6 +23,15 @@ const METADATA_FULL_PERCENT: f64 = 95.0;
 /// The kernel can use just under 16 GiB.
 const METADATA_MAX: ByteCount = ByteCount::gib(15);
 const METADATA_MIN: ByteCount = ByteCount::mib(8);
+
+/// The patterns of `devices/filter` in lvm.conf(5), separated by commas.
+static HOST_FILTER: LazyLock<String> = LazyLock::new(|| {
+    // This fails if the setting has its default.
+    let setting =
+        run(Command::new("lvm").args(["lvmconfig", "devices/filter"])).unwrap_or_default();
+    let patterns = setting.trim().trim_start_matches("filter=").trim_matches(['[', ']']);
+    if patterns.is_empty() { r#""a|.*|""# } else { patterns }.to_owned()
+});
 
 #[derive(Debug)]
 pub(super) struct Lvm {
@@ -102,7 +112,10 @@ impl Lvm {
         let own =
             |name: &str| name.strip_prefix(&prefix).filter(|it| engine::is_own(it)).map(Into::into);
         for found in all.iter().filter(|it| it.pool_lv == pool.lv_name) {
-            let Some(name) = own(&found.lv_name) else { continue };
+            let Some(name) = own(&found.lv_name) else {
+                listing.used = listing.used.saturating_sub(found.space()?.1);
+                continue;
+            };
             let labels = found.lv_tags.split(',').filter_map(|it| it.strip_prefix(TAG));
             let ((size, used), labels) = (found.space()?, labels.map(Into::into).collect());
             let is_active = found.lv_active_locally == "1";
@@ -230,7 +243,7 @@ fn lvm(args: &[&str]) -> Command {
     let mut config = "backup { archive = 0 }".to_owned();
     if Path::new("/sys/module/zfs").exists() {
         // LVM ignores the content of logical volumes, but not that of zvols, which guests control.
-        config += r#" devices { filter = [ "r|^/dev/zd|" ] }"#;
+        config += &format!(r#" devices {{ filter = [ "r|^/dev/zd|", {} ] }}"#, *HOST_FILTER);
     }
     let mut command = Command::new("lvm");
     command.args(args).args(["--config", &config]).env("LVM_SUPPRESS_FD_WARNINGS", "1");
@@ -260,13 +273,12 @@ mod tests {
     }
 
     fn list(zero: &str, metadata_percent: &str) -> io::Result<ThinListing> {
-        let pool =
-            json!({"segtype": "thin-pool", "zero": zero, "metadata_percent": metadata_percent});
+        let pool = json!({"segtype": "thin-pool", "pool_lv": "", "zero": zero, "metadata_percent": metadata_percent});
         let rows = [
             row("data", pool),
             row("data.novacron.a", json!({"lv_tags": "theirs,novacron:id=1"})),
             row("data.novacron.b", json!({"pool_lv": "other"})),
-            row("vm-100-disk-0", json!({})),
+            row("vm-100-disk-0", json!({"data_percent": "10.00"})),
         ];
         let lvm = Lvm { group: "vg".parse().unwrap(), pool: "data".parse().unwrap() };
         lvm.parse(&json!({"report": [{"lv": rows}]}).to_string())
@@ -274,7 +286,9 @@ mod tests {
 
     #[test]
     fn listing_has_only_own_volumes_and_labels() {
-        let volumes = Vec::from_iter(list("1", "1.00").unwrap().volumes);
+        let listing = list("1", "1.00").unwrap();
+        assert_eq!(listing.used, ByteCount(150));
+        let volumes = Vec::from_iter(listing.volumes);
         let [(name, volume)] = &volumes[..] else { panic!("{volumes:?}") };
         assert_eq!((&**name, &volume.labels), ("novacron.a", &Labels::from(["id=1".to_owned()])));
     }

@@ -206,17 +206,19 @@ impl ThinPoolHandle {
         service: &mut PoolService,
         listing: Arc<ThinListing>,
     ) -> StorageResult<Arc<ThinListing>> {
-        let steps =
-            Vec::from_iter(listing.volumes.keys().filter_map(|name| succession(&listing, name)));
-        let listing = if steps.is_empty() { listing } else { self.send(service, steps)? };
+        let (mut steps, renames): (Vec<_>, Vec<_>) = (listing.volumes.keys())
+            .filter_map(|name| succession(&listing, name))
+            .partition(|step| matches!(step, ThinStep::Remove(_)));
+        let listing = if renames.is_empty() { listing } else { self.send(service, renames)? };
         let drafts = self.drafts.lock().clone();
         let abandoned =
             listing.volumes.keys().filter(|it| naming::is_draft(it) && !drafts.contains(*it));
-        let steps = Vec::from_iter(abandoned.cloned().map(ThinStep::Remove));
+        steps.extend(abandoned.cloned().map(ThinStep::Remove));
         if steps.is_empty() {
             return Ok(listing);
         }
-        // A copy that an earlier agent began may still be writing. That must not block the pool.
+        // A copy that an earlier agent began may still be writing, and a degraded volume group removes
+        // nothing. That must not block the pool.
         self.send(service, steps).or_else(|_| self.send(service, Vec::new()))
     }
 
@@ -244,13 +246,10 @@ pub(super) fn cloning(from: &str, name: String, labels: Labels) -> ThinStep {
 }
 
 /// Returns the steps that remove the volume `name`, if it exists, and its snapshots. The volume comes
-/// first, because it may turn out to be in use.
+/// last, so that another attempt finds the remaining snapshots.
 pub(super) fn removal(listing: &ThinListing, name: &str) -> Vec<ThinStep> {
     let Some(volume) = listing.volumes.get(name) else { return Vec::new() };
-    [ThinStep::Remove(name.to_owned())]
-        .into_iter()
-        .chain(snapshot_removal(listing, volume))
-        .collect()
+    snapshot_removal(listing, volume).chain([ThinStep::Remove(name.to_owned())]).collect()
 }
 
 fn snapshot_removal(listing: &ThinListing, disk: &ThinVolume) -> impl Iterator<Item = ThinStep> {

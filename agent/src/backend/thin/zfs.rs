@@ -49,14 +49,15 @@ impl Zfs {
         };
         for line in table.lines() {
             match Vec::from_iter(line.split('\t'))[..] {
-                [path, "filesystem", used, free, ..] if path == self.dataset => {
-                    (listing.used, listing.free) = (bytes(used)?, bytes(free)?);
+                [path, "filesystem", _, free, ..] if path == self.dataset => {
+                    listing.free = bytes(free)?;
                 }
                 [path, _, ..] if path == self.dataset => {
                     return Err(io::Error::other(format!("{path} is not a file system")));
                 }
-                [path, "volume", _, _, size, used, labels] => {
+                [path, "volume", unshared, _, size, used, labels] => {
                     let Some(name) = own(path) else { continue };
+                    listing.used += bytes(unshared)?;
                     let volume = ThinVolume {
                         size: bytes(size)?,
                         used: bytes(used)?,
@@ -69,6 +70,33 @@ impl Zfs {
             }
         }
         Ok(listing)
+    }
+
+    fn is_imported(&self) -> io::Result<bool> {
+        let all = run(Command::new("zpool").args(["list", "-H", "-o", "name"]))?;
+        Ok(all.lines().any(|it| it == self.zpool()))
+    }
+
+    /// Fails if the pool is on a drive but not imported, as after a reinstallation of the host.
+    fn check_not_exported(&self) -> io::Result<()> {
+        if self.is_imported()? {
+            return Ok(());
+        }
+        let columns = ["--raw", "--noheadings", "--output=PATH,TYPE,FSTYPE,LABEL"];
+        let (table, name) =
+            (engine::run("util-linux", Command::new("lsblk").args(columns))?, self.zpool());
+        let members = table.lines().filter_map(|line| match Vec::from_iter(line.split(' '))[..] {
+            [path, "disk" | "part", "zfs_member", label] if label == name => Some(path),
+            _ => None,
+        });
+        // A volume's content is a guest's.
+        match Vec::from_iter(members.filter(|path| !path.starts_with("/dev/zd"))) {
+            members if members.is_empty() => Ok(()),
+            members => Err(io::Error::other(format!(
+                "the ZFS pool {name} is not imported; to keep its data, run: zpool import -f -d {} {name}",
+                members.join(" -d ")
+            ))),
+        }
     }
 
     fn clone_volume(&self, from: &str, name: &str, options: &[String]) -> io::Result<()> {
@@ -120,10 +148,16 @@ impl ThinEngine for Zfs {
         load_module()?;
         let fields = format!("name,type,used,available,volsize,referenced,{LABELS}");
         let table =
-            zfs(&["list", "-Hp", "-d1", "-t", "filesystem,volume", "-o", &fields, &self.dataset])?;
+            zfs(&["list", "-Hp", "-d1", "-t", "filesystem,volume", "-o", &fields, &self.dataset])
+                .map_err(|error| self.check_not_exported().err().unwrap_or(error))?;
         let owner =
             zfs(&["get", "-H", "-s", "local,received", "-o", "value", OWNER, &self.dataset])?;
-        self.parse(&table, &owner)
+        let mut listing = self.parse(&table, &owner)?;
+        // ZFS frees a removed volume in the background. The trash must not evict more meanwhile.
+        let freeing =
+            run(Command::new("zpool").args(["get", "-Hpovalue", "freeing", self.zpool()]))?;
+        listing.free += ByteCount(freeing.trim().parse().unwrap_or_default());
+        Ok(listing)
     }
 
     fn apply(&self, step: &ThinStep) -> io::Result<()> {
@@ -159,11 +193,9 @@ impl ThinEngine for Zfs {
 
     fn check_can_format(&self) -> io::Result<()> {
         load_module()?;
-        let (all, name) =
-            (run(Command::new("zpool").args(["list", "-H", "-o", "name"]))?, self.zpool());
-        match all.lines().any(|it| it == name) {
-            true => Err(io::Error::other(format!("the ZFS pool {name} exists already"))),
-            false => Ok(()),
+        match self.is_imported()? {
+            true => Err(io::Error::other(format!("the ZFS pool {} exists already", self.zpool()))),
+            false => self.check_not_exported(),
         }
     }
 

@@ -179,6 +179,8 @@ impl Connection {
             bitmaps::remove_all(&domain, &files)?;
         }
         if has_native(&saved) {
+            // A degraded LVM pool would refuse only after other disks have been reverted.
+            disk_only::prepare(&saved)?;
             self.claim_disks(vm, spec.epoch, &spec.locations())?;
             self.destroy(vm)?;
             disk_only::revert(name, &saved)?;

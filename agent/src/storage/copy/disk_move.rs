@@ -82,6 +82,10 @@ impl MoveTask<'_> {
         let running = self.copier.vms.dirs().copies.begin(vm.id.as_uuid(), should_abort);
         if !is_open {
             to.backend.import(&to.key, &from.location(), base.as_ref(), &running)?;
+            // QEMU locks a device in its private /dev, so no lock has kept a guest from starting.
+            if source.device().is_some() && from.backend.is_open(&from.key) {
+                return Err(HypervisorError::Refused("the guest was started meanwhile".to_owned()));
+            }
             return Ok(commit()?);
         }
         // Only between files does QEMU know what the copy can leave to the base image.

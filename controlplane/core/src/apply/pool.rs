@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use novacron_protocol::identity::project::unless_default;
-use novacron_protocol::storage::pool::{DesiredPool, DiskRemoval, PoolHealth, PoolSettings};
+use novacron_protocol::storage::pool::{
+    DesiredPool, DiskRemoval, PoolBackend, PoolHealth, PoolSettings,
+};
 use novacron_protocol::vm::{DataDisk, DiskRetention, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
 
@@ -226,12 +228,18 @@ fn removal_from(vm: &Vm, pool: &Name, size: ByteCount) -> PendingRemoval {
 }
 
 /// Whether one host could have both pools, with one's directory inside the other's, or on one thin pool
-/// or dataset.
+/// or ZFS pool.
 fn locations_overlap(a: &PoolSettings, b: &PoolSettings) -> bool {
     let excludes =
         |(key, value): (&str, &str)| b.host_labels.value(key).is_some_and(|it| it != value);
     let paths = a.backend.path().map(Path::new).zip(b.backend.path().map(Path::new));
-    let is_same = !a.backend.is_shared() && a.backend == b.backend;
+    let is_same = match (&a.backend, &b.backend) {
+        // Both would promise the same free space.
+        (PoolBackend::Zfs { dataset: a }, PoolBackend::Zfs { dataset: b }) => {
+            a.split('/').next() == b.split('/').next()
+        }
+        (a, b) => !a.is_shared() && a == b,
+    };
     (is_same || paths.is_some_and(|(a, b)| a.starts_with(b) || b.starts_with(a)))
         && !a.host_labels.iter().any(excludes)
 }

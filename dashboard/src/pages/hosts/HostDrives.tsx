@@ -3,7 +3,17 @@
 import { type Schema, useApi } from "~/api";
 import { formatBytes, MISSING } from "~/lib/format";
 import { useDialog } from "~/pages/access/shared";
-import { Button, EmptyState, Loaded, Meter, Notice, Section, StateBadge, Table, type Tone } from "~/ui";
+import {
+  Button,
+  EmptyState,
+  Loaded,
+  Meter,
+  Notice,
+  Section,
+  StateBadge,
+  Table,
+  type Tone,
+} from "~/ui";
 import { FormatDialog } from "./FormatDialog";
 
 type State = Schema<"DriveHealth"> | Schema<"ArrayState"> | Schema<"ThinPoolState">;
@@ -109,7 +119,13 @@ export function HostDrives({ host }: { host: Schema<"HostView"> }) {
               <Button
                 needs={["write", "pools"]}
                 onClick={() =>
-                  open(<FormatDialog {...{ host, drives }} onDone={() => query.refetch()} onClose={close} />)
+                  open(
+                    <FormatDialog
+                      {...{ host, drives }}
+                      onDone={() => query.refetch()}
+                      onClose={close}
+                    />,
+                  )
                 }
               >
                 Format for a pool

@@ -33,15 +33,23 @@ pub(super) fn take(
         Ok(devices.iter().copied().try_for_each(add)?)
     };
     // A block device cannot take part in QEMU's transaction, so only a pause gives one instant.
-    let add_live = || match devices.is_empty() || disks.len() == 1 {
+    let add_live = || match devices.is_empty() {
         true => add_each(),
         false => pauses.while_paused(vm, domain, add_each),
     };
     let taken = match domain.is_active()? {
-        true => guest_agent::with_frozen_file_systems(domain, add_live),
+        true => {
+            prepare(disks)?;
+            guest_agent::with_frozen_file_systems(domain, add_live)
+        }
         false => disks.iter().try_for_each(add).map_err(CallError::from),
     };
     taken.and_then(|()| register(domain, name)).inspect_err(|_| drop(delete(domain, name, disks)))
+}
+
+/// Fails if the pool of one of `disks` is in no state to change it.
+pub(super) fn prepare(disks: &[DiskLocation]) -> StorageResult<()> {
+    disks.iter().filter_map(DiskLocation::native).try_for_each(|it| it.prepare_change())
 }
 
 /// Returns the `disks` of an inactive domain to the snapshot `name`.

@@ -235,3 +235,18 @@ fn new_hosts_use_a_pool_that_fences_only_after_a_test_of_their_locks() {
     lab.report_pool(host(5), "nfs", |_, _| {});
     assert_eq!(lab.state.pool_hosts(pool(&lab), PoolHealth::Ready).count(), 2);
 }
+
+#[test]
+fn zpool_belongs_to_one_pool_and_its_disks_cannot_be_replicated() {
+    let (mut lab, zfs) = (hosts(), |dataset: &str| PoolBackend::Zfs { dataset: dataset.into() });
+    lab.create_pool("zfs", zfs("tank/vms")).unwrap();
+    lab.create_pool("other", zfs("tank2/vms")).unwrap();
+    let refused = lab.create_pool("twin", zfs("tank/more")).unwrap_err().message;
+    assert!(refused.contains("pool zfs is in"), "{refused}");
+
+    let mut new = new_vm(1, "db");
+    new.spec.disks = vec![DataDisk { pool: Some(name("zfs")), ..disk(1) }];
+    new.spec.replicate = "15m".parse().ok();
+    let refused = lab.apply(VmCommand::Create(new)).unwrap_err().message;
+    assert!(refused.contains("cannot be replicated: its type is zfs"), "{refused}");
+}
