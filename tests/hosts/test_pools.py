@@ -27,10 +27,12 @@ def fleet(request):
                 devices += f" -drive if=none,id={serial},format=raw,file={file} -device virtio-blk-pci,drive={serial},serial={serial}"
             fleet.boot(request.param, devices=devices)
         fleet.start_member()
-        list(threads.map(fleet.join, fleet.hosts))
+        # The default reserve is larger than these pools.
+        list(threads.map(lambda host: fleet.join(host, '[reserve]\ndisk = "0MiB"'), fleet.hosts))
         fleet.hosts[0].run("mkdir -p /srv/backups")
         fleet.cli("repository create local /srv/backups --host h1 --default")
         assert "pool format" in fleet.cli("pool create lvm --lvm-thin my-vg/data")
+        wait_for("the cause", lambda: 'Volume group "my-vg" not found' in fleet.cli("pool show lvm"))
         fleet.cli("pool format lvm --host h1 --drive lvm1 --drive lvm2")
         if fleet.has_zfs:
             fleet.hosts[0].run("systemctl enable zfs.target")

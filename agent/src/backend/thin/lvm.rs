@@ -241,6 +241,8 @@ impl ThinEngine for Lvm {
 fn lvm(args: &[&str]) -> Command {
     // Each change would otherwise leave a file in /etc/lvm/archive for 30 days.
     let mut config = "backup { archive = 0 }".to_owned();
+    // Keeps errors out of the JSON; see findings/lvm-json-errors.sh.
+    config += " log { report_command_log = 0 }";
     if Path::new("/sys/module/zfs").exists() {
         // LVM ignores the content of logical volumes, but not that of zvols, which guests control.
         config += &format!(r#" devices {{ filter = [ "r|^/dev/zd|", {} ] }}"#, *HOST_FILTER);
