@@ -257,9 +257,13 @@ pub const DEVICES_PER_VM_MAX: u32 = 16;
 pub const DEVICES_PER_HOST_MAX: usize = 256;
 /// Maximum number of functions of one passed-through PCI device.
 pub const PCI_FUNCTIONS_MAX: usize = 8;
-/// Maximum number of USB devices that are passed through to one VM.
-pub const USB_PER_VM_MAX: usize = 8;
-/// Maximum number of USB devices that a host reports, and of those that have a name.
+/// Maximum number of named devices of one VM.
+pub const NAMED_DEVICES_PER_VM_MAX: usize = 8;
+/// Maximum number of named devices that a host offers.
+pub const NAMED_DEVICES_PER_HOST_MAX: usize = 64;
+/// Maximum length in bytes of the path of a named device.
+pub const DEVICE_PATH_LEN_MAX: usize = 180;
+/// Maximum number of USB devices that a host reports.
 pub const USB_PER_HOST_MAX: usize = 64;
 /// Maximum length in bytes of a USB device's serial number or description.
 pub const USB_TEXT_LEN_MAX: usize = 126;

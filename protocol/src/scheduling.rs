@@ -3,6 +3,7 @@
 pub mod cloud;
 pub mod cost;
 pub mod dedicated;
+pub mod device;
 pub mod forecast;
 pub mod host_group;
 pub mod policy;

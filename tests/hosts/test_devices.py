@@ -1,4 +1,4 @@
-"""USB devices of a host, which its emulator plugs in and out."""
+"""The USB devices, serial ports, drives and folders of a host."""
 
 import shlex
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +21,9 @@ def fleet(request):
             for serial in ("mine", "other"):
                 (file := fleet.work / f"{serial}-{name}").write_text(file.name.ljust(1 << 20))
                 devices += f" -blockdev driver=file,node-name={serial},filename={file}"
+            (file := fleet.work / f"drive-{name}").write_bytes(bytes(8 << 20))
+            devices += f""" -drive if=none,id=spare,format=raw,file={file} -device virtio-blk-pci,drive=spare,serial=spare
+                -serial file:{fleet.work}/serial-{name}"""
             fleet.boot(request.param, devices=devices)
         fleet.start_member()
         import_guest_with_usb(fleet)
@@ -33,7 +36,7 @@ def import_guest_with_usb(fleet):
     """Imports the small guest with a host's kernel, because Debian's cloud kernel has no USB."""
     root, initrd = TARGET / "bookworm/root", fleet.work / "initrd.img"
     run(f"""cd {root}; modules=$(echo lib/modules/*); cp {GUEST}/initrd.img {initrd}
-        needed=$(grep -E '/(virtio_(pci|blk|net|console|balloon)|xhci-pci|usb-storage|sd_mod)\\.ko:' $modules/modules.dep | tr -d :)
+        needed=$(grep -E '/(virtio_(pci|blk|net|console|balloon)|xhci-pci|usb-storage|sd_mod|virtiofs)\\.ko:' $modules/modules.dep | tr -d :)
         mkdir -p {fleet.work}/extra/$modules; cd $modules; cp -n --parents -t {fleet.work}/extra/$modules modules.dep $(printf '%s\\n' $needed | sort -u)
         cd {fleet.work}/extra; find . | cpio --quiet -o -H newc >>{initrd}""")
     cmdline = shlex.quote((GUEST / "cmdline").read_text().strip())
@@ -60,31 +63,68 @@ def sticks(fleet):
     return fleet.guest("till", script).split()
 
 
-def test_device_reaches_its_guest_after_replugging_and_after_a_failover(fleet):
+def test_guest_has_a_serial_port_a_drive_and_a_folder(fleet):
+    [host, *_], drive = fleet.hosts, "/dev/disk/by-id/virtio-spare"
+    host.run(f"""mkdir /srv/media; echo host >/srv/media/file; mkfs.ext4 -q {drive}; mount {drive} /mnt
+        ln -s /etc /srv/link; ln -s $(realpath {drive}) {drive}-twin""")
+    offers = {"scale": "--serial-port /dev/ttyS1", "archive": f"--drive {drive}", "twin": f"--drive {drive}-twin",
+              "media": "--folder /srv/media", "link": "--folder /srv/link"}
+    for name, source in offers.items():
+        fleet.cli(f"host device offer h1 {name} {source} --to default")
+
+    def assert_refused(vm, devices, reason):
+        options = " ".join(f"--host-device {name}" for name in devices)
+        fleet.cli(f"vm create {vm} --image usb --memory 192MiB --no-wait {options}")
+        wait_for("the refusal", lambda: reason in fleet.cli(f"vm show {vm}"))
+
+    assert_refused("nas", ["scale", "archive", "media"], "the host is using it")
+    host.run("umount /mnt")
+    fleet.boot_id("nas")
+    assert fleet.guest("nas", """modprobe virtiofs; mount -t virtiofs media /disk; cat /disk/file; echo guest >/disk/file
+        echo 2 kg >/dev/ttyS1; echo data | dd of=/dev/$(grep -lx archive /sys/block/*/serial | cut -d/ -f4) conv=fsync""") == "host"
+    assert host.run("cat /srv/media/file") == "guest"
+    assert (fleet.work / "drive-h1").read_bytes().startswith(b"data\n")
+    wait_for("the serial output", lambda: "2 kg" in (fleet.work / "serial-h1").read_text())
+    assert_refused("thief", ["twin"], "a guest has it under another name")
+    assert_refused("spy", ["link"], "its path has a symbolic link")
+
+    host.run("mkdir /srv/backups")
+    fleet.cli("repository create local /srv/backups --host h1 --default")
+    fleet.cli("vm disk attach nas data --size 4MiB")
+    fleet.back_up("nas")
+    with pytest.raises(CommandError, match="cannot include the host's drive"):
+        fleet.cli("vm snapshot create nas running")
+    for vm in ("thief", "nas"):
+        fleet.cli(f"vm delete {vm}")
+    assert (fleet.work / "drive-h1").read_bytes().startswith(b"data\n")
+    assert host.run("cat /srv/media/file") == "guest"
+
+
+def test_usb_device_reaches_its_guest_after_replugging_and_after_a_failover(fleet):
     [host, *peers] = fleet.hosts
     plug(host, "other", 1)
     plug(host, "mine", 2)
-    wait_for("the devices", lambda: fleet.cli("host usb list h1").count("not offered") == 2)
+    wait_for("the devices", lambda: fleet.cli("host device list h1").count("not offered") == 2)
     fleet.cli("project create office")
-    fleet.cli(f"host usb offer h1 stick --id {STICK} --serial mine --to office")
-    fleet.cli("vm create till --image usb --memory 192MiB --usb stick --ha=recreate --no-wait")
-    assert "offers no USB device stick" in fleet.cli("vm explain till")
-    fleet.cli(f"host usb offer h1 stick --id {STICK} --serial mine --to default")
+    fleet.cli(f"host device offer h1 stick --usb {STICK} --usb-serial mine --to office")
+    fleet.cli("vm create till --image usb --memory 192MiB --host-device stick --ha=recreate --no-wait")
+    assert "offers no device stick" in fleet.cli("vm explain till")
+    fleet.cli(f"host device offer h1 stick --usb {STICK} --usb-serial mine --to default")
     boot = fleet.boot_id("till")
     wait_for("the device", lambda: sticks(fleet) == ["mine-h1"])
-    with pytest.raises(CommandError, match="cannot withdraw USB device stick"):
-        fleet.cli("host usb withdraw h1 stick")
+    with pytest.raises(CommandError, match="cannot withdraw device stick"):
+        fleet.cli("host device withdraw h1 stick")
     with pytest.raises(CommandError, match="stop it first"):
         fleet.cli("vm snapshot create till running")
 
     monitor(host, "device_del mine")
-    wait_for("the device to leave", lambda: not sticks(fleet) and "assigned, unplugged" in fleet.cli("host usb list h1"))
+    wait_for("the device to leave", lambda: not sticks(fleet) and "assigned, unplugged" in fleet.cli("host device list h1"))
     # The agent also notices what happened while it was stopped.
     host.run("systemctl stop novacron-agent")
     plug(host, "mine", 3)
     host.run("systemctl start novacron-agent")
     wait_for("the replugged device", lambda: sticks(fleet) == ["mine-h1"])
-    fleet.cli(f"host usb offer h1 stick --id {STICK} --serial other --to default")
+    fleet.cli(f"host device offer h1 stick --usb {STICK} --usb-serial other --to default")
     wait_for("the replacement", lambda: sticks(fleet) == ["other-h1"])
     assert fleet.boot_id("till") == boot
     fleet.cli("vm stop till --force")
@@ -93,7 +133,7 @@ def test_device_reaches_its_guest_after_replugging_and_after_a_failover(fleet):
 
     for peer in peers:
         plug(peer, "mine", 1)
-        fleet.cli(f"host usb offer h2 stick --id {STICK} --to default")
+        fleet.cli(f"host device offer h2 stick --usb {STICK} --to default")
         fleet.await_standby("till")
         host.cut_power()
         wait_for("the standby host's device", lambda: fleet.host_of("till") == peer and sticks(fleet) == ["mine-h2"])

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::drive::{Drive, FormatDrives};
-use rustix::fs::{Mode, OFlags};
 
 use super::listing::{self, ListedDrive};
 use super::{run, writers};
@@ -63,11 +62,8 @@ fn check_unused(drive: &Drive, paths: &[String]) -> io::Result<()> {
         return Err(refused(drive, &format!("is in use by {}", drive.used_by.join(", "))));
     }
     for path in paths {
-        // This fails for what lsblk does not show, such as a member of a ZFS pool; see open(2).
-        let exclusive = rustix::fs::open(path, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty());
-        if exclusive.is_err_and(|error| error == rustix::io::Errno::BUSY)
-            || writers::is_open(Path::new(path))?
-        {
+        // lsblk does not show everything, such as a member of a ZFS pool.
+        if writers::is_claimed(Path::new(path)) || writers::is_open(Path::new(path))? {
             return Err(refused(drive, "is in use"));
         }
     }

@@ -6,10 +6,19 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 use std::{fs, io};
 
+use rustix::fs::{Mode, OFlags};
+
 use crate::files;
 
 /// The permission that a link in `/proc/PID/fd` has if its file is open for writing; see proc_pid_fd(5).
 const WRITABLE: u32 = 0o200;
+
+/// Whether the kernel has `device` or one of its partitions for a mount, array, volume group or ZFS
+/// pool; see `O_EXCL` in open(2).
+pub(crate) fn is_claimed(device: &Path) -> bool {
+    let exclusive = rustix::fs::open(device, OFlags::EXCL | OFlags::CLOEXEC, Mode::empty());
+    exclusive.is_err_and(|error| error == rustix::io::Errno::BUSY)
+}
 
 /// Returns `false` if `device` does not exist. Needs the privilege to inspect all processes.
 pub(crate) fn is_open(device: &Path) -> io::Result<bool> {

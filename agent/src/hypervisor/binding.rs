@@ -5,6 +5,7 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::scheduling::dedicated::{
     CpuSet, DedicatedInventory, HugepageSize, NumaNode,
 };
+use novacron_protocol::scheduling::device::DeviceSource;
 use novacron_protocol::wire::desired::DesiredVm;
 use roxmltree::{Document, Node};
 
@@ -20,6 +21,8 @@ pub struct HostBinding {
     /// The host NUMA node of each guest NUMA node.
     pub nodes: Vec<u16>,
     pub hugepages: Option<HugepageSize>,
+    /// Whether virtiofsd must be able to map the guest's memory.
+    pub shares_memory: bool,
 }
 
 impl HostBinding {
@@ -49,6 +52,8 @@ impl HostBinding {
             vcpus,
             nodes: shares.iter().map(|share| share.node).collect(),
             hugepages: vm.spec.dedicated.hugepages.filter(|_| !shares.is_empty()),
+            shares_memory: (vm.dedicated.iter().flat_map(|it| it.host_devices.values()))
+                .any(|source| matches!(source, DeviceSource::Folder(_))),
         }
     }
 
@@ -64,7 +69,7 @@ impl HostBinding {
     /// Renders the `cputune`, `numatune` and `memoryBacking` elements.
     pub(super) fn render_tuning(&self, xml: &mut XmlWriter) {
         if self.nodes.is_empty() {
-            return;
+            return self.render_memory_backing(xml);
         }
         xml.open("cputune", &[]);
         for (vcpu, cpus) in self.vcpus.iter().enumerate() {
@@ -76,19 +81,25 @@ impl HostBinding {
             self.render_memory_node(xml, cell, *node);
         }
         xml.close("numatune");
-        self.render_hugepages(xml);
+        self.render_memory_backing(xml);
     }
 
-    fn render_hugepages(&self, xml: &mut XmlWriter) {
+    fn render_memory_backing(&self, xml: &mut XmlWriter) {
+        if self.hugepages.is_none() && !self.shares_memory {
+            return;
+        }
+        xml.open("memoryBacking", &[]);
         if let Some(size) = self.hugepages {
-            xml.open("memoryBacking", &[]);
             xml.open("hugepages", &[]);
             xml.empty("page", &[("size", &page_kib(size)), ("unit", "KiB")]);
             xml.close("hugepages");
-            // With memfd, the host needs no hugetlbfs mount for each page size.
-            xml.empty("source", &[("type", "memfd")]);
-            xml.close("memoryBacking");
         }
+        // With memfd, the host needs no hugetlbfs mount for each page size.
+        xml.empty("source", &[("type", "memfd")]);
+        if self.shares_memory {
+            xml.empty("access", &[("mode", "shared")]);
+        }
+        xml.close("memoryBacking");
     }
 
     fn render_memory_node(&self, xml: &mut XmlWriter, cell: usize, node: u16) {
@@ -117,7 +128,7 @@ impl HostBinding {
     /// only the vCPUs and nodes that `theirs` does, because the guest may predate a change of its spec.
     pub(super) fn render_like(&self, xml: &mut XmlWriter, theirs: Node<'_, '_>) {
         if element(theirs, "hugepages").is_some() {
-            return self.render_hugepages(xml);
+            return self.render_memory_backing(xml);
         }
         let tag = theirs.tag_name().name();
         xml.open(tag, &[]);

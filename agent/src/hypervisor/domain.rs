@@ -1,10 +1,12 @@
 //! The description of a domain on this host, with images resolved to file paths and NICs to host
 //! networks.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::dedicated::PciDevice;
+use novacron_protocol::scheduling::device::DeviceSource;
 use novacron_protocol::storage::pool::DiskCache;
 use novacron_protocol::vm::{
     BootDevice, Chipset, CpuFeatures, DiskBus, HardwareVersion, IoLimits, NicModel, Platform,
@@ -54,8 +56,8 @@ pub struct DomainSpec {
     pub binding: HostBinding,
     /// The host devices to pass through.
     pub pci_devices: Vec<PciDevice>,
-    /// Whether USB devices of the host are attached while the guest runs.
-    pub has_usb_devices: bool,
+    /// The host's named devices. Those on USB are attached only once the guest runs.
+    pub host_devices: BTreeMap<Name, DeviceSource>,
     /// Log file for the serial console, or `None` for no console.
     pub console_log: Option<PathBuf>,
 }
@@ -168,7 +170,7 @@ impl DomainSpec {
             nics: Vec::new(),
             binding: HostBinding::default(),
             pci_devices: Vec::new(),
-            has_usb_devices: false,
+            host_devices: BTreeMap::new(),
             console_log: None,
         }
     }

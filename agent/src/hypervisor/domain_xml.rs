@@ -1,5 +1,6 @@
 //! Renders domain XML; see libvirt's "Domain XML format".
 
+pub(super) mod host_devices;
 mod pci;
 pub(crate) mod source;
 mod tuning;
@@ -235,13 +236,14 @@ fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
         xml.empty("target", &[("port", "0")]);
         xml.close("serial");
     }
+    host_devices::render(xml, spec);
     // Channel for `qemu-ga`, which reports the guest's identity and handles shutdown requests.
     xml.open("channel", &[("type", "unix")]);
     xml.empty("target", &[("type", "virtio"), ("name", "org.qemu.guest_agent.0")]);
     xml.close("channel");
     match spec.platform.display {
         DisplayKind::Vnc => render_display(xml, spec),
-        DisplayKind::None if spec.has_usb_devices => render_xhci(xml, spec),
+        DisplayKind::None if host_devices::has_usb(spec) => render_xhci(xml, spec),
         DisplayKind::None => xml.empty("controller", &[("type", "usb"), ("model", "none")]),
     }
     if spec.platform.sound {
@@ -306,7 +308,9 @@ fn render_controllers(xml: &mut XmlWriter, spec: &DomainSpec) {
     let chipset = spec.chipset();
     if chipset != Chipset::I440fx {
         xml.empty("controller", &[("type", "pci"), ("index", "0"), ("model", "pcie-root")]);
-        let ports = usize::from(pci::last_slot(spec)) + spec.pci_devices.len();
+        let ports = usize::from(pci::last_slot(spec))
+            + spec.pci_devices.len()
+            + host_devices::port_count(spec);
         // The bridge needs a port too. As the last, it leaves the bus numbers of the others alone.
         let bridge_port = u8::try_from(ports + 1).ok().filter(|_| tuning::is_tuned_x86(spec));
         for index in 1..=bridge_port.map_or(ports, usize::from) {
@@ -384,9 +388,9 @@ fn render_display(xml: &mut XmlWriter, spec: &DomainSpec) {
 fn render_xhci(xml: &mut XmlWriter, spec: &DomainSpec) {
     let mut attributes = vec![("type", "usb"), ("model", "qemu-xhci")];
     // The default is four ports, of which the tablet and keyboard take two.
-    attributes.extend(spec.has_usb_devices.then_some(("ports", "15")));
+    attributes.extend(host_devices::has_usb(spec).then_some(("ports", "15")));
     xml.open("controller", &attributes);
-    if spec.has_usb_devices {
+    if host_devices::has_usb(spec) {
         xml.empty("alias", &[("name", usb::CONTROLLER_ALIAS)]);
     }
     PciAddress::USB.render(xml);
@@ -649,6 +653,7 @@ mod tests {
             vcpus: vcpus.map(|cpus| cpus.parse().unwrap()).into(),
             nodes: nodes.into(),
             hugepages: Some(HugepageSize::TwoMib),
+            shares_memory: false,
         };
         DomainSpec { binding, ..spec() }
     }

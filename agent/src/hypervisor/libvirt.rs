@@ -11,6 +11,7 @@ mod console;
 mod copy;
 mod guest_access;
 mod guest_agent;
+mod host_devices;
 mod kvm;
 mod migration;
 mod native;
@@ -322,9 +323,11 @@ impl Hypervisor for Libvirt {
     }
 
     fn start(&self, vm: VmId) -> HypervisorResult<()> {
-        self.call(|connection| match native::is_claimed(vm) {
-            true => self.copy_pauses.report_running(vm, || connection.start_recorded(vm)),
-            false => connection.start(vm),
+        self.call(|connection| {
+            connection.with_host_devices(vm, || match native::is_claimed(vm) {
+                true => self.copy_pauses.report_running(vm, || connection.start_recorded(vm)),
+                false => connection.start(vm),
+            })
         })
     }
 

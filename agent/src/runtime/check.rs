@@ -172,6 +172,7 @@ fn hugepages(libvirt: &Libvirt, config: &Config) -> Option<HostFinding> {
         vcpus: vec![cpus],
         nodes: vec![node.id],
         hugepages: Some(size),
+        shares_memory: false,
     };
     let result = libvirt.try_run(&spec).map(|()| "a test guest ran");
     let hint = "if AppArmor denied it, run `dpkg-reconfigure novacron-agent`";

@@ -79,15 +79,16 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the assigned selectors of each running or paused VM that requests USB devices. The copy
+/// Returns the assigned selectors of each running or paused VM that requests host devices. The copy
 /// of a VM that has failed over has none.
 fn requests(core: &mut HostReconciler) -> BTreeMap<VmId, Vec<UsbSelector>> {
     let vms = core.observed().filter(|(vm, seen)| {
-        !vm.spec.dedicated.usb.is_empty()
+        !vm.spec.dedicated.host_devices.is_empty()
             && matches!(seen.state, VmState::Running | VmState::Paused)
     });
     vms.map(|(vm, _)| {
-        (vm.id, vm.dedicated.iter().flat_map(|it| it.usb.values().cloned()).collect())
+        let sources = vm.dedicated.iter().flat_map(|it| it.host_devices.values());
+        (vm.id, sources.filter_map(|it| it.usb().cloned()).collect())
     })
     .collect()
 }

@@ -23,7 +23,7 @@ mod trashed;
 mod undelete;
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::iter;
@@ -33,6 +33,7 @@ use std::sync::Arc;
 use novacron_agent_core::disks::is_incoming;
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
 use novacron_protocol::scheduling::dedicated::DedicatedInventory;
+use novacron_protocol::scheduling::device::DeviceSource;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_protocol::vm::{
     CdDrive, CloudInit, DataDisk, DiskOrigin, DiskRetention, Nic, OsProfile,
@@ -225,10 +226,24 @@ impl VmFiles {
             nics: nics(vm),
             binding: self.binding(vm),
             pci_devices: vm.dedicated.iter().flat_map(|it| &it.devices).cloned().collect(),
-            has_usb_devices: !spec.dedicated.usb.is_empty(),
+            host_devices: self.host_devices(vm)?,
             console_log: Some(self.of(vm.id).join(CONSOLE)),
             ..DomainSpec::new(vm.id, spec.cpus, spec.memory)
         })
+    }
+
+    /// Fails if a device is invalid, or would show the guest the files of other VMs.
+    fn host_devices(&self, vm: &DesiredVm) -> StorageResult<BTreeMap<Name, DeviceSource>> {
+        let devices = vm.dedicated.as_ref().map(|it| it.host_devices.clone()).unwrap_or_default();
+        for (name, source) in &devices {
+            let is_exposed = source.exposes(self.dirs.default_dir());
+            if let Some(needed) =
+                source.requirement().or(is_exposed.then_some("a path apart from the VMs' files"))
+            {
+                return Err(StorageError::Refused(format!("device {name} needs {needed}")));
+            }
+        }
+        Ok(devices)
     }
 
     /// Lists this host's resources for `vm`, which is migrating here. Its NICs are not yet resolved.

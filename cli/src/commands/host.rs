@@ -1,13 +1,13 @@
 //! `novacron host`: manages hypervisor hosts.
 
 mod assign;
+mod devices;
 mod drain;
 mod drives;
 pub(super) mod power;
 mod replace;
 mod revoke;
 mod site_move;
-mod usb;
 
 use clap::Subcommand;
 use novacron_api::host::{
@@ -179,9 +179,9 @@ pub(crate) enum HostCommand {
         /// Name or ID of the host
         host: String,
     },
-    /// List a host's USB devices, and offer them to projects
+    /// Offer a host's USB devices, serial ports, drives and folders to projects
     #[command(subcommand)]
-    Usb(usb::UsbCommand),
+    Device(devices::DeviceCommand),
     /// List a host's libvirt domains that NovaCron does not manage
     Domains {
         /// Name or ID of the host
@@ -273,7 +273,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             report(host, "removed")
         }
         HostCommand::Disks { host } => drives::show(invocation, &path(&host, "disks")?),
-        HostCommand::Usb(command) => usb::run(invocation, command),
+        HostCommand::Device(command) => devices::run(invocation, command),
         HostCommand::Domains { host } => {
             let found = client.get::<Vec<DomainView>>(&path(&host, "domains")?)?;
             invocation.output.show(&found.value, || Ok(domains(invocation, &found.view)))

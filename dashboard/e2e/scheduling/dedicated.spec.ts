@@ -29,12 +29,17 @@ test("a host offers a USB device, and a VM requests it", { tag: "@long" }, async
 }) => {
   const field = (label: string) => page.getByLabel(label, { exact: true });
   const host = JSON.parse(await fleet.cli("-o json host list"))[0].name;
-  await page.goto(`/hosts/${host}/usb`);
+  await page.goto(`/hosts/${host}/devices`);
   await page.getByRole("button", { name: "Edit offers" }).click();
   await page.getByRole("button", { name: "Add device" }).click();
   await field("Name").fill("printer");
-  await field("ID").fill("04b8:0202");
+  await field("Type").selectOption("Folder");
+  await field("Path").fill("/etc");
   await field("Projects").fill("default");
+  await page.getByRole("button", { name: "Save" }).click();
+  await expect(page.getByText("needs a path below /srv")).toBeVisible();
+  await field("Type").selectOption("USB device");
+  await field("ID").fill("04b8:0202");
   await expectAccessible(page);
   await page.getByRole("button", { name: "Save" }).click();
   await expect(page.getByRole("row", { name: /printer.*unplugged/i })).toBeVisible();
@@ -42,11 +47,11 @@ test("a host offers a USB device, and a VM requests it", { tag: "@long" }, async
   await page.goto("/vms/new?project=default&image=shell");
   await field("Name").fill("till");
   await page.getByText("Dedicated resources").click();
-  await field("USB devices").fill("printer");
+  await field("Host devices").fill("printer");
   await page.getByRole("button", { name: "Create VM" }).click();
-  await expect(page.locator("dt:text-is('USB devices') + dd")).toHaveText("printer");
+  await expect(page.locator("dt:text-is('Host devices') + dd")).toHaveText("printer");
   await page.goto("/vms");
   await fleet.cli("vm start till");
   await fleet.cli("vm delete till");
-  await fleet.cli(`host usb withdraw ${host} printer`);
+  await fleet.cli(`host device withdraw ${host} printer`);
 });

@@ -4,8 +4,9 @@ use novacron_protocol::host::{Connectivity, HostCpu, HostNetworks, HostPlatform,
 use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::dedicated::DedicatedPoolView;
+use novacron_protocol::scheduling::device::NamedDevice;
 use novacron_protocol::scheduling::rules::Taint;
-use novacron_protocol::scheduling::usb::{NamedUsbDevice, UsbDevice};
+use novacron_protocol::scheduling::usb::UsbDevice;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::vm::unmanaged::UnmanagedDisk;
 use novacron_protocol::{ByteCount, HostId, Labels, Name, OperationId, UtcTime, VcpuCount, VmId};
@@ -32,10 +33,10 @@ pub struct HostSpec {
     /// The projects whose VMs the host may run or replicate; empty for all. Unchanged if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub projects: Option<Vec<Name>>,
-    /// The USB devices that the host offers to projects. Unchanged if absent.
+    /// The devices that the host offers to projects. Unchanged if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 64)]
-    pub usb: Option<Vec<NamedUsbDevice>>,
+    pub devices: Option<Vec<NamedDevice>>,
 }
 
 /// Request body of `POST /hosts/{host}/rename`.

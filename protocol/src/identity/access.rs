@@ -62,7 +62,7 @@ pub enum AccessKind {
     /// Connecting a NIC to a named bridge, libvirt network or VLAN, or allowing it to spoof.
     HostBridges,
     /// Passing the host's CPU or PCI devices through to a guest, or dedicating resources to it.
-    /// For the whole cluster, also offering USB devices to projects.
+    /// For the whole cluster, also offering a host's devices to projects.
     HostDevices,
     /// Adopting a host's unmanaged libvirt domains.
     Adoption,

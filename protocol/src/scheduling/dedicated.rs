@@ -1,4 +1,4 @@
-//! Host resources that a VM does not share: pinned CPUs, hugepages, and PCI and USB devices.
+//! Host resources that a VM does not share: pinned CPUs, hugepages and devices.
 //!
 //! A VM requests [`DedicatedResources`], a host offers a [`DedicatedInventory`], and placement
 //! records a [`DedicatedAssignment`].
@@ -11,8 +11,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::address::{CpuSet, HostAddressError, HostPciAddress};
-use super::usb::UsbSelector;
-use crate::limits::{DEVICES_PER_VM_MAX, PCI_FUNCTIONS_MAX, USB_PER_VM_MAX, USB_TEXT_LEN_MAX};
+use super::device::DeviceSource;
+use crate::limits::{
+    DEVICE_PATH_LEN_MAX, DEVICES_PER_VM_MAX, NAMED_DEVICES_PER_VM_MAX, PCI_FUNCTIONS_MAX,
+};
 use crate::{ByteCount, Name, VcpuCount};
 
 /// Host resources for the exclusive use of a VM.
@@ -29,10 +31,9 @@ pub struct DedicatedResources {
     /// Number of PCI devices, such as GPUs, to pass through from each named device pool.
     #[schema(value_type = BTreeMap<String, u32>)]
     pub devices: BTreeMap<Name, u32>,
-    /// Names of up to 8 USB devices that hosts offer to the VM's project. Each is attached whenever
-    /// it is plugged in.
+    /// Names of up to 8 USB devices, serial ports, drives or folders that hosts offer to the VM's project.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub usb: Vec<Name>,
+    pub host_devices: Vec<Name>,
 }
 
 /// The size of a hugepage.
@@ -60,7 +61,7 @@ impl HugepageSize {
 
 impl DedicatedResources {
     pub fn is_empty(&self) -> bool {
-        !self.has_pooled() && self.usb.is_empty()
+        !self.has_pooled() && self.host_devices.is_empty()
     }
 
     /// Whether the VM requests NUMA nodes or PCI devices, which hosts offer to all projects alike.
@@ -82,8 +83,8 @@ impl DedicatedResources {
     pub fn assignment_len_max(&self, cpus: VcpuCount) -> usize {
         let nodes = self.node_count() as usize * 48;
         let devices = self.device_count() as usize * (24 + 20 * PCI_FUNCTIONS_MAX);
-        let usb = self.usb.len() * (144 + USB_TEXT_LEN_MAX);
-        if self.is_empty() { 0 } else { 32 + nodes + 3 * cpus.0 as usize + devices + usb }
+        let named = self.host_devices.len() * (96 + DEVICE_PATH_LEN_MAX);
+        if self.is_empty() { 0 } else { 32 + nodes + 3 * cpus.0 as usize + devices + named }
     }
 
     /// Returns the first invalid field and its error, for a VM of the given size.
@@ -95,9 +96,13 @@ impl DedicatedResources {
                 format!("must be at least 1 per pool and at most {limit} in all"),
             ));
         }
-        if self.usb.len() > USB_PER_VM_MAX || BTreeSet::from_iter(&self.usb).len() < self.usb.len()
+        if self.host_devices.len() > NAMED_DEVICES_PER_VM_MAX
+            || BTreeSet::from_iter(&self.host_devices).len() < self.host_devices.len()
         {
-            return Some(("usb", format!("must be at most {USB_PER_VM_MAX} different names")));
+            return Some((
+                "host_devices",
+                format!("must be at most {NAMED_DEVICES_PER_VM_MAX} different names"),
+            ));
         }
         let nodes = self.node_count().max(1);
         if !cpus.0.is_multiple_of(nodes) {
@@ -120,7 +125,7 @@ impl fmt::Display for DedicatedResources {
         parts.extend(self.hugepages.map(|size| format!("{size} hugepages")));
         parts.extend(self.numa_nodes.map(|count| format!("{count} NUMA node(s)")));
         parts.extend(self.devices.iter().map(|(pool, count)| format!("{count} x {pool}")));
-        parts.extend(self.usb.iter().map(|name| format!("USB device {name}")));
+        parts.extend(self.host_devices.iter().map(|name| format!("host device {name}")));
         f.write_str(&parts.join(", "))
     }
 }
@@ -202,10 +207,10 @@ pub struct DedicatedAssignment {
     /// One entry per NUMA node of the guest.
     pub nodes: Vec<NodeAssignment>,
     pub devices: Vec<PciDevice>,
-    /// What each requested USB device's name means on this host.
+    /// What each name in `host_devices` means on this host.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schema(value_type = BTreeMap<String, UsbSelector>)]
-    pub usb: BTreeMap<Name, UsbSelector>,
+    #[schema(value_type = BTreeMap<String, DeviceSource>)]
+    pub host_devices: BTreeMap<Name, DeviceSource>,
 }
 
 /// A VM's share of one host NUMA node.
@@ -225,15 +230,15 @@ impl fmt::Display for DedicatedAssignment {
             _ => format!("node {node} (CPUs {})", cpus.iter().copied().collect::<CpuSet>()),
         });
         let devices = self.devices.iter().flat_map(|it| &it.functions).map(ToString::to_string);
-        let usb = self.usb.iter().map(|(name, selector)| format!("{name} ({selector})"));
-        f.write_str(&nodes.chain(devices).chain(usb).collect::<Vec<_>>().join(", "))
+        let named = self.host_devices.iter().map(|(name, source)| format!("{name} ({source})"));
+        f.write_str(&nodes.chain(devices).chain(named).collect::<Vec<_>>().join(", "))
     }
 }
 
 /// The total and free amounts of one dedicated resource on a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DedicatedPoolView {
-    /// `cpus`, `hugepages-SIZE`, `devices/POOL` or `usb/NAME`.
+    /// `cpus`, `hugepages-SIZE`, `devices/POOL` or `host-devices/NAME`.
     pub resource: String,
     /// The NUMA node of CPUs and hugepages.
     pub node: Option<u16>,

@@ -1,15 +1,13 @@
 //! USB devices of hosts.
 //!
-//! A host reports each [`UsbDevice`] that is plugged in. An admin offers one to projects as a
-//! [`NamedUsbDevice`], and the VM that requests the name is assigned its [`UsbSelector`]. The agent
-//! resolves the selector, so a device can be unplugged without the control plane taking part.
+//! A host reports each [`UsbDevice`] that is plugged in, and a VM is assigned a [`UsbSelector`]. The
+//! agent resolves the selector, so a device can be unplugged without the control plane taking part.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Name;
 use crate::limits::USB_TEXT_LEN_MAX;
 use crate::types::repr::serde_as_text;
 
@@ -146,17 +144,6 @@ impl fmt::Display for UsbSelector {
         parts.extend(self.port.as_ref().map(|port| format!("port {port}")));
         f.write_str(&parts.join(" "))
     }
-}
-
-/// A USB device that a host offers to VMs. It need not be plugged in.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct NamedUsbDevice {
-    /// The name that VMs request. A VM can fail over to the hosts that have this name.
-    pub name: Name,
-    pub selector: UsbSelector,
-    /// The projects whose VMs may use the device: at least one.
-    pub projects: Vec<Name>,
 }
 
 #[cfg(test)]

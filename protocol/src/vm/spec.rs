@@ -51,7 +51,7 @@ sparse_struct! {
         /// Affinity, spread, tolerations and other rules for the choice of a host.
         #[serde(default)]
         pub placement: PlacementRules,
-        /// Pinned CPUs, hugepages, NUMA nodes, and PCI and USB devices. Changes need a stopped VM.
+        /// Pinned CPUs, hugepages, NUMA nodes and devices. Changes need a stopped VM.
         #[serde(default)]
         pub dedicated: DedicatedResources,
         /// Maximum number of vCPUs for hotplug. Defaults to `cpus`.
@@ -418,13 +418,13 @@ impl VmSpec {
         {
             errors.push("dedicated/devices", "needs a PCIe machine, such as `q35`");
         }
-        if !self.dedicated.usb.is_empty() {
+        if !self.dedicated.host_devices.is_empty() {
             if Chipset::of(self.machine.as_ref()) == Chipset::I440fx {
-                errors.push("dedicated/usb", "needs a machine with USB 3, such as `q35`");
+                errors.push("dedicated/host_devices", "needs a PCIe machine, such as `q35`");
             }
-            // Saved memory names a device by its number, which another device may have after a boot.
+            // QEMU cannot save the state of a folder, and a USB device's number changes at a boot.
             if self.on_host_shutdown == OnHostShutdown::Save {
-                errors.push("on_host_shutdown", "cannot be `save` for a VM with USB devices");
+                errors.push("on_host_shutdown", "cannot be `save` for a VM with host devices");
             }
         }
     }
@@ -488,14 +488,14 @@ impl VmSpec {
         spec
     }
 
-    /// Returns the spec for a clone, without host name, MAC addresses, USB devices and volume
+    /// Returns the spec for a clone, without host name, MAC addresses, host devices and volume
     /// references.
     #[must_use]
     pub fn for_clone(&self) -> Self {
         let mut spec = self.clone();
         spec.delete_protection = false;
         spec.cloud_init.hostname = None;
-        spec.dedicated.usb.clear();
+        spec.dedicated.host_devices.clear();
         for nic in &mut spec.networks {
             (nic.mac, nic.addresses) = (None, Vec::new());
         }

@@ -20,10 +20,10 @@ use super::connection::Connection;
 use super::copy::CopyPauses;
 use super::{CallError, CallResult, network};
 use crate::disk::{DiskLocation, free_in};
-use crate::hypervisor::domain_xml::{NAMESPACE, REVISION, source};
+use crate::hypervisor::domain_xml::{NAMESPACE, REVISION, host_devices, source};
 use crate::hypervisor::migrations::SnapshotMetadata;
 use crate::hypervisor::xml::element;
-use crate::hypervisor::{DomainDisk, DomainSpec, usb};
+use crate::hypervisor::{DomainDisk, DomainSpec};
 
 /// A file system with less free space than this counts as full.
 const FULL_BYTES: u64 = 1 << 20;
@@ -86,9 +86,13 @@ impl Connection {
             return Err(CallError::Refused(format!("snapshot {name} already exists")));
         }
         let now = domain.xml_desc(0)?;
-        // A revert would attach whichever device has the recorded number by then.
-        if domain.is_active()? && usb::has_controller(&now) {
-            let why = "a running VM with USB devices cannot have a snapshot taken; stop it first";
+        if !host_devices::drives(&Document::parse(&now)?).is_empty() {
+            let why = "a snapshot cannot include the host's drive that the VM has";
+            return Err(CallError::Refused(why.to_owned()));
+        }
+        // A revert would resume the guest with devices that may no longer be the VM's.
+        if domain.is_active()? && host_devices::are_in(&now) {
+            let why = "a running VM with host devices cannot have a snapshot taken; stop it first";
             return Err(CallError::Refused(why.to_owned()));
         }
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));

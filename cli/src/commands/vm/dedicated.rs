@@ -1,4 +1,4 @@
-//! The options of `novacron vm create` for pinned CPUs, hugepages, and PCI and USB devices.
+//! The options of `novacron vm create` for pinned CPUs, hugepages and devices.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +20,9 @@ pub(super) struct DedicatedArgs {
     /// Pass through PCI devices, such as GPUs, from this device pool (repeatable)
     #[arg(long = "device", value_name = "POOL[=COUNT]", value_parser = parse_device)]
     devices: Vec<(Name, u16)>,
-    /// Attach the USB device that a host offers under this name (repeatable)
-    #[arg(long, value_name = "NAME")]
-    usb: Vec<Name>,
+    /// Attach the USB device, serial port, drive or folder that a host offers under this name (repeatable)
+    #[arg(long = "host-device", value_name = "NAME")]
+    host_devices: Vec<Name>,
 }
 
 impl DedicatedArgs {
@@ -37,7 +37,7 @@ impl DedicatedArgs {
             ("hugepages", json!(self.hugepages)),
             ("numa_nodes", json!(self.numa_nodes)),
             ("devices", json!((!devices.is_empty()).then_some(&devices))),
-            ("usb", json!((!self.usb.is_empty()).then_some(&self.usb))),
+            ("host_devices", json!((!self.host_devices.is_empty()).then_some(&self.host_devices))),
         ] {
             // The API reports a `dedicated` that is not an object.
             if !value.is_null()
@@ -67,7 +67,7 @@ mod tests {
             hugepages: None,
             numa_nodes: None,
             devices,
-            usb: Vec::new(),
+            host_devices: Vec::new(),
         };
         let mut spec = json!({ "dedicated": { "cpus": true } });
         args.add_to(spec.as_object_mut().unwrap());

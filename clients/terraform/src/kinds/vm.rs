@@ -155,7 +155,7 @@ const DEDICATED: &[Field] = &[
     optional("hugepages", Choice(&["2MiB", "1GiB"])),
     optional("numa_nodes", Number),
     defaulted("devices", Map(&Number), "{}"),
-    defaulted("usb", List(&Text), "[]"),
+    defaulted("host_devices", List(&Text), "[]"),
 ];
 
 const TOPOLOGY: &[Field] = &[defaulted("cores", Number, "1"), defaulted("threads", Number, "1")];

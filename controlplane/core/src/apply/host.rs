@@ -1,13 +1,13 @@
 //! Host commands: inventory, connectivity, cordoning, renaming and removal.
 
 pub(super) mod cloud;
+mod devices;
 mod drain;
 mod failover;
 mod ha;
 mod power;
 mod resync;
 mod revocation;
-mod usb;
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ impl Lifecycle for HostSpec {
         Err(Rejection::unsupported("cannot create a host directly; use a join token"))
     }
 
-    /// Sets a host's cordon, taints, site, labels, projects and USB devices. The labels come from
+    /// Sets a host's cordon, taints, site, labels, projects and devices. The labels come from
     /// the spec.
     fn update(tx: &mut Transaction<'_>, old: &Host, new: &Manifest<Self>) -> ApplyResult {
         let HostSpec { site, labels, projects, .. } = new.spec.clone();
@@ -55,9 +55,9 @@ impl Lifecycle for HostSpec {
             tx.check_host_projects(Some(new.id), &projects)?;
         }
         tx.check_cordon(old, new.spec.cordon.as_deref())?;
-        tx.check_usb_devices(old, &new.spec.usb)?;
+        tx.check_devices(old, &new.spec.devices)?;
         tx.set_taints(new.id, &new.spec.taints)?;
-        tx.set_usb_devices(old, &new.spec.usb);
+        tx.set_devices(old, &new.spec.devices);
         if is_moved || is_relabelled || has_new_projects {
             tx.assign(new.id, |spec| {
                 (spec.site, spec.labels, spec.projects) = (site, labels, projects);

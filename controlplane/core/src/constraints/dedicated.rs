@@ -1,4 +1,4 @@
-//! Chooses the NUMA nodes, cores, and PCI and USB devices of a VM on a host.
+//! Chooses the NUMA nodes, cores and devices of a VM on a host.
 //!
 //! A host's free resources are its inventory minus the assignments of its VMs. They are computed
 //! only for VMs that request dedicated resources.
@@ -10,7 +10,7 @@ use novacron_protocol::scheduling::dedicated::{
     CpuSet, DedicatedAssignment, DedicatedInventory, DedicatedPoolView, HugepageSize,
     NodeAssignment, NumaNode, PciDevice,
 };
-use novacron_protocol::scheduling::usb::UsbSelector;
+use novacron_protocol::scheduling::device::DeviceSource;
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::{ByteCount, HostId, Name, VmId};
 
@@ -33,10 +33,10 @@ pub enum DedicatedShortage {
     Hugepages { nodes: u32, wanted: ByteCount, size: HugepageSize },
     #[error("it lacks {nodes} NUMA node(s) with enough CPUs and {wanted} of free memory")]
     Memory { nodes: u32, wanted: ByteCount },
-    #[error("it offers no USB device {0} to the VM's project")]
-    UsbMissing(Name),
-    #[error("its USB device {0} belongs to another VM")]
-    UsbTaken(Name),
+    #[error("it offers no device {0} to the VM's project")]
+    NotOffered(Name),
+    #[error("its device {0} belongs to another VM")]
+    NotFree(Name),
 }
 
 /// Returns the dedicated resource that `host` lacks for `vm`, if any. Resources that the VM already
@@ -57,14 +57,15 @@ pub(crate) fn shortage_if_empty(vm: &Vm, host: &Host) -> Option<DedicatedShortag
 pub fn pools(state: &State, host: &Host) -> Vec<DedicatedPoolView> {
     let Some(inventory) = &host.status.inventory else { return Vec::new() };
     let totals = amounts(&inventory.dedicated);
-    let usb = host.spec.usb.iter().map(|device| DedicatedPoolView {
-        resource: format!("usb/{}", device.name),
+    let exclusive = host.spec.devices.iter().filter(|device| !device.source.is_shared());
+    let named = exclusive.map(|device| DedicatedPoolView {
+        resource: format!("host-devices/{}", device.name),
         node: None,
         total: 1,
-        free: usb_holder(state, host, &device.name).is_none().into(),
+        free: holders(state, host, &device.name).next().is_none().into(),
     });
     if totals.iter().all(|(.., total)| *total == 0) {
-        return usb.collect();
+        return named.collect();
     }
     let pairs = totals.into_iter().zip(amounts(&free(state, host, None)));
     pairs
@@ -75,14 +76,19 @@ pub fn pools(state: &State, host: &Host) -> Vec<DedicatedPoolView> {
             free,
         })
         .filter(|pool| pool.total > 0)
-        .chain(usb)
+        .chain(named)
         .collect()
 }
 
-/// Returns the VM that has the USB device `name` of `host`.
-pub(crate) fn usb_holder<'a>(state: &'a State, host: &Host, name: &Name) -> Option<&'a Vm> {
+/// Returns the VMs that have the device `name` of `host`.
+pub(crate) fn holders<'a>(
+    state: &'a State,
+    host: &Host,
+    name: &Name,
+) -> impl Iterator<Item = &'a Vm> {
     let id = host.meta.id;
-    state.vms_on(id).find(|vm| vm.assignment_on(id).is_some_and(|it| it.usb.contains_key(name)))
+    let has_it = move |it: &DedicatedAssignment| it.host_devices.contains_key(name);
+    state.vms_on(id).filter(move |vm| vm.assignment_on(id).is_some_and(has_it))
 }
 
 /// Lists each resource in `inventory` with its NUMA node and amount.
@@ -152,20 +158,21 @@ fn choose_on(
     host: &Host,
 ) -> Result<DedicatedAssignment, DedicatedShortage> {
     let chosen = choose(vm, host, &free(state, host, Some(vm.meta.id)))?;
-    let is_taken =
-        |name: &&Name| usb_holder(state, host, name).is_some_and(|it| it.meta.id != vm.meta.id);
-    match chosen.usb.keys().find(is_taken) {
-        Some(name) => Err(DedicatedShortage::UsbTaken(name.clone())),
+    let is_taken = |(name, source): &(&Name, &DeviceSource)| {
+        !source.is_shared() && holders(state, host, name).any(|it| it.meta.id != vm.meta.id)
+    };
+    match chosen.host_devices.iter().find(is_taken) {
+        Some((name, _)) => Err(DedicatedShortage::NotFree(name.clone())),
         None => Ok(chosen),
     }
 }
 
-/// Returns those of the USB devices of `vm` that `host` offers to it. An unplugged device counts too,
+/// Returns those of the host devices of `vm` that `host` offers to it. An unplugged device counts too,
 /// so that a loose cable never keeps a VM from running.
-pub(crate) fn offered_usb(vm: &Vm, host: &Host) -> BTreeMap<Name, UsbSelector> {
-    let names = vm.spec.dedicated.usb.iter();
-    let offered = names.filter_map(|name| host.spec.usb_for(&vm.meta.project, name));
-    offered.map(|it| (it.name.clone(), it.selector.clone())).collect()
+pub(crate) fn offered_devices(vm: &Vm, host: &Host) -> BTreeMap<Name, DeviceSource> {
+    let names = vm.spec.dedicated.host_devices.iter();
+    let offered = names.filter_map(|name| host.spec.device_for(&vm.meta.project, name));
+    offered.map(|it| (it.name.clone(), it.source.clone())).collect()
 }
 
 fn choose(
@@ -186,10 +193,10 @@ fn choose(
         offered.sort_by_key(|it| (nodes.iter().all(|own| Some(own.node) != it.node), it.node));
         devices.extend(offered.into_iter().take(wanted as usize).cloned());
     }
-    let usb = offered_usb(vm, host);
-    match spec.dedicated.usb.iter().find(|name| !usb.contains_key(*name)) {
-        Some(name) => Err(DedicatedShortage::UsbMissing(name.clone())),
-        None => Ok(DedicatedAssignment { nodes, devices, usb }),
+    let host_devices = offered_devices(vm, host);
+    match spec.dedicated.host_devices.iter().find(|name| !host_devices.contains_key(*name)) {
+        Some(name) => Err(DedicatedShortage::NotOffered(name.clone())),
+        None => Ok(DedicatedAssignment { nodes, devices, host_devices }),
     }
 }
 

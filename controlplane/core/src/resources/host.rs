@@ -11,8 +11,8 @@ use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::HOSTS_MAX;
 use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
+use novacron_protocol::scheduling::device::NamedDevice;
 use novacron_protocol::scheduling::rules::{FailureDomain, Taint};
-use novacron_protocol::scheduling::usb::NamedUsbDevice;
 use novacron_protocol::site::register::VoterId;
 use novacron_protocol::site::{DEFAULT_SITE, SITE_LABEL};
 use novacron_protocol::storage::pool::{LockSupport, PoolHealth, PoolReport};
@@ -62,9 +62,9 @@ pub struct HostSpec {
     pub projects: Vec<Name>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bmc: Option<Box<HostBmc>>,
-    /// The USB devices that the host offers to projects.
+    /// The devices that the host offers to projects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub usb: Vec<NamedUsbDevice>,
+    pub devices: Vec<NamedDevice>,
 }
 
 /// A host's baseboard management controller.
@@ -80,9 +80,9 @@ impl HostSpec {
         self.projects.is_empty() || self.projects.contains(project)
     }
 
-    /// Returns the USB device called `name`, if the VMs of `project` may use it.
-    pub fn usb_for(&self, project: &Name, name: &Name) -> Option<&NamedUsbDevice> {
-        self.usb.iter().find(|it| it.name == *name && it.projects.contains(project))
+    /// Returns the device called `name`, if the VMs of `project` may use it.
+    pub fn device_for(&self, project: &Name, name: &Name) -> Option<&NamedDevice> {
+        self.devices.iter().find(|it| it.name == *name && it.projects.contains(project))
     }
 }
 
@@ -95,7 +95,7 @@ impl Spec for HostSpec {
     const SINCE: Version = Version::FIRST;
 
     fn version(&self) -> Version {
-        if self.usb.is_empty() { Self::SINCE } else { Version::FEDERATION }
+        if self.devices.is_empty() { Self::SINCE } else { Version::FEDERATION }
     }
 
     fn keys(host: &Host) -> Vec<HostKey> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use novacron_protocol::limits::SITES_MAX;
 use novacron_protocol::network::mac::MacAddress;
-use novacron_protocol::scheduling::usb::UsbSelector;
+use novacron_protocol::scheduling::device::DeviceSource;
 use novacron_protocol::site::SiteSpec;
 use novacron_protocol::site::register::Register;
 use novacron_protocol::version::Version;
@@ -49,9 +49,9 @@ pub struct Standby {
     /// The hardware that the VM gets there, if that host cannot provide the VM's pin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<PlatformPin>,
-    /// What the names of the VM's USB devices mean there.
+    /// What the names of the VM's host devices mean there.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub usb: BTreeMap<Name, UsbSelector>,
+    pub devices: BTreeMap<Name, DeviceSource>,
 }
 
 /// An address that only one VM may have.

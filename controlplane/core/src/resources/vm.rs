@@ -65,7 +65,7 @@ impl Spec for VmSpec {
 
     fn version(&self) -> Version {
         match self.placement.cloud {
-            CloudPolicy::Never if self.dedicated.usb.is_empty() => Self::SINCE,
+            CloudPolicy::Never if self.dedicated.host_devices.is_empty() => Self::SINCE,
             _ => Version::FEDERATION,
         }
     }

@@ -120,7 +120,7 @@ references! {
     Host(hosts) {
         Project: Refuse if |host, project| {
             host.spec.projects.contains(project.name)
-                || host.spec.usb.iter().any(|device| device.projects.contains(project.name))
+                || host.spec.devices.iter().any(|device| device.projects.contains(project.name))
         },
         Secret: Refuse if |host, secret| {
             host.spec.credentials.as_ref().is_some_and(|own| secret.is(&own.project, &own.name))

@@ -56,9 +56,10 @@ impl Vm {
         let standby = self.status.standby.as_deref()?;
         let plan = FailoverPlan { partner: self.status.host?, ..standby.plan.clone() };
         let desired = self.desired();
-        let usb = || DedicatedAssignment { usb: standby.usb.clone(), ..Default::default() };
+        let assigned =
+            || DedicatedAssignment { host_devices: standby.devices.clone(), ..Default::default() };
         Some(DesiredVm {
-            dedicated: (!standby.usb.is_empty()).then(|| usb().into()),
+            dedicated: (!standby.devices.is_empty()).then(|| assigned().into()),
             pin: standby.pin.clone().or(desired.pin.clone()),
             action: None,
             disk_move: None,

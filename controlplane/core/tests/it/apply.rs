@@ -8,6 +8,7 @@ mod clocks;
 mod disk_moves;
 mod drills;
 mod host_choice;
+mod host_devices;
 mod host_labels;
 mod keys;
 mod logins;
@@ -30,7 +31,6 @@ mod site_repositories;
 mod site_voters;
 mod sites;
 mod trash;
-mod usb;
 mod volume_moves;
 mod witness_hosts;
 

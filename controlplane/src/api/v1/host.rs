@@ -61,7 +61,7 @@ impl Updatable for HostSpec {
             site: self.site.clone(),
             labels: self.labels.clone(),
             projects: Some(self.projects.clone()).filter(|it| !it.is_empty()),
-            usb: Some(self.usb.clone()).filter(|it| !it.is_empty()),
+            devices: Some(self.devices.clone()).filter(|it| !it.is_empty()),
         }
     }
 
@@ -80,14 +80,14 @@ impl Updatable for HostSpec {
         if let Some(projects) = input.projects {
             self.projects = projects;
         }
-        if let Some(usb) = input.usb {
-            self.usb = usb;
+        if let Some(devices) = input.devices {
+            self.devices = devices;
         }
         Ok(())
     }
 
     fn authorize(ctx: &RequestContext, old: Option<&Self>, new: &Self) -> Result<(), ApiError> {
-        if old.is_none_or(|old| old.usb != new.usb) {
+        if old.is_none_or(|old| old.devices != new.devices) {
             let state = ctx.api.cluster.state();
             ctx.caller.require(&state, Verb::Write, AccessKind::HostDevices, None)?;
         }

@@ -144,7 +144,7 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
             site: host.spec.site.clone(),
             labels: host.spec.labels.clone(),
             projects: Some(host.spec.projects.clone()).filter(|it| !it.is_empty()),
-            usb: Some(host.spec.usb.clone()).filter(|it| !it.is_empty()),
+            devices: Some(host.spec.devices.clone()).filter(|it| !it.is_empty()),
         },
         reported_labels: host.reported_labels(),
         drain: host.status.drain.as_ref().map(|drain| drain.operation),

@@ -7,10 +7,10 @@ import { paths } from "~/lib/paths";
 import { Button, Loaded, Menu, Notice, Page, Tabs, Time } from "~/ui";
 import { HostForecastTab } from "../scheduling/forecast/demand";
 import { CloudNotice, CloudSummary } from "./cloud";
+import { HostDevices } from "./HostDevices";
 import { HostDomains } from "./HostDomains";
 import { HostDrives } from "./HostDrives";
 import { HostState } from "./HostState";
-import { HostUsb } from "./HostUsb";
 import { HostVms } from "./HostVms";
 import { HostNetwork, HostStorage, HostSummary } from "./resources";
 import { TaintNotice } from "./taints";
@@ -21,7 +21,7 @@ const TABS = [
   { path: "vms", label: "VMs", Content: HostVms },
   { path: "storage", label: "Storage", Content: HostStorage },
   { path: "drives", label: "Drives", Content: HostDrives },
-  { path: "usb", label: "USB", Content: HostUsb },
+  { path: "devices", label: "Devices", Content: HostDevices },
   { path: "network", label: "Network", Content: HostNetwork },
   { path: "forecast", label: "Forecast", Content: HostForecastTab },
   { path: "domains", label: "Unmanaged domains", Content: HostDomains },

@@ -572,7 +572,7 @@ impl Transaction<'_> {
             standby: held
                 .failover
                 .clone()
-                .map(|plan| Standby { plan: *plan, pin: None, usb: BTreeMap::new() }.into()),
+                .map(|plan| Standby { plan: *plan, pin: None, devices: BTreeMap::new() }.into()),
             released_at: held.failover.as_ref().map(|plan| plan.released_at).unwrap_or_default(),
             ..StoredVmStatus::default()
         };

@@ -133,7 +133,13 @@ impl Transaction<'_> {
             let status = &host.status;
             let platform = status.inventory.as_ref().and_then(|it| it.platform.clone());
             let is_unverified = (status.needs_resync, status.may_be_reinstalled);
-            (status.connectivity, status.location, is_unverified, platform, host.spec.usb.clone())
+            (
+                status.connectivity,
+                status.location,
+                is_unverified,
+                platform,
+                host.spec.devices.clone(),
+            )
         };
         let hosts = self.resources.hosts.changes_since(&before.hosts);
         let hosts = hosts.filter(|it| it.old.map(facts) != it.new.map(facts)).map(|it| it.id);
@@ -189,7 +195,7 @@ impl Transaction<'_> {
         let pin = pin.and_then(|_| self.pin_on(vm, host));
         let (partner, released_at) = (host.meta.id, vm.status.released_at);
         let plan = FailoverPlan { partner, disks, is_armed, released_at };
-        Some(Standby { plan, pin, usb: dedicated::offered_usb(vm, host) })
+        Some(Standby { plan, pin, devices: dedicated::offered_devices(vm, host) })
     }
 
     /// Returns the highest sequence number among the backups of `vm` in the catalog and the trash.

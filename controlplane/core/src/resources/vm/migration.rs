@@ -174,8 +174,9 @@ impl Vm {
             let reason = "it has PCI devices; stop it and remove `dedicated.devices` first";
             return MigrationReadiness::Blocked(reason.to_owned());
         }
-        if self.status.target != TargetState::Absent && !self.spec.dedicated.usb.is_empty() {
-            let reason = "it has USB devices; stop it and remove `dedicated.usb` first";
+        if self.status.target != TargetState::Absent && !self.spec.dedicated.host_devices.is_empty()
+        {
+            let reason = "it has host devices; stop it and remove `dedicated.host_devices` first";
             return MigrationReadiness::Blocked(reason.to_owned());
         }
         let reason = match observed {

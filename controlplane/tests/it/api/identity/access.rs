@@ -184,10 +184,10 @@ fn host_powers_are_needed_only_for_what_a_spec_adds() {
 }
 
 #[test]
-fn usb_device_needs_no_host_power() {
+fn named_device_needs_no_host_power() {
     let member = TestMember::start();
     let mut vm = member.vm_body("till", member.image("tiny"));
-    vm["spec"]["dedicated"] = json!({ "usb": ["printer"] });
+    vm["spec"]["dedicated"] = json!({ "host_devices": ["printer"] });
     let ann = member.project_user("ann", "default", "admin");
     send(&member, &ann, "POST /vms", Some(vm)).expect(202);
 }

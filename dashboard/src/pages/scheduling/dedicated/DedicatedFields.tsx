@@ -1,4 +1,4 @@
-// The fields of the VM form for pinned CPUs, hugepages, and PCI and USB devices.
+// The fields of the VM form for pinned CPUs, hugepages and devices.
 
 import { useState } from "react";
 import * as bounds from "~/api/bounds";
@@ -10,7 +10,7 @@ import { formatDevices, parseDevices } from "./devices";
 export function DedicatedFields({ spec }: SpecProps) {
   const dedicated = spec.child("dedicated");
   const devices = dedicated.field<Record<string, number>>("devices", {});
-  const usb = dedicated.field<string[]>("usb", []);
+  const named = dedicated.field<string[]>("host_devices", []);
   const [typed, setTyped] = useState("");
   const stored = formatDevices(devices.value);
   return (
@@ -26,10 +26,10 @@ export function DedicatedFields({ spec }: SpecProps) {
         }}
       />
       <ListField
-        label="USB devices"
-        hint="Names that hosts offer to the project, separated by commas"
-        {...usb}
-        onChange={(names) => usb.onChange(names.length > 0 ? names : undefined)}
+        label="Host devices"
+        hint="Names of USB devices, serial ports, drives or folders, separated by commas"
+        {...named}
+        onChange={(names) => named.onChange(names.length > 0 ? names : undefined)}
       />
       <SelectField label="Hugepages" {...dedicated.choice("hugepages", ["2MiB", "1GiB"], "None")} />
       <NumberField

@@ -31,8 +31,8 @@ export function VmDedicatedCard({ vm }: { vm: Schema<"VmView"> }) {
   const request = vm.spec.dedicated;
   const pools = formatDevices(request?.devices);
   const isBound = Boolean(request?.cpus || request?.hugepages || request?.numa_nodes);
-  const usb = request?.usb?.join(", ") ?? "";
-  if (!isBound && !pools && !usb) return null;
+  const named = request?.host_devices?.join(", ") ?? "";
+  if (!isBound && !pools && !named) return null;
   const nodes = vm.dedicated?.nodes ?? [];
   const addresses = vm.dedicated?.devices.flatMap((it) => it.functions);
   return (
@@ -44,7 +44,7 @@ export function VmDedicatedCard({ vm }: { vm: Schema<"VmView"> }) {
           request?.hugepages && ["Hugepages", request.hugepages],
           pools !== "" && ["Device pools", pools],
           pools !== "" && ["PCI addresses", addresses?.join(", ")],
-          usb !== "" && ["USB devices", usb],
+          named !== "" && ["Host devices", named],
         ]}
       />
     </Card>

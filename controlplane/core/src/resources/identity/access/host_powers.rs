@@ -16,7 +16,7 @@ pub fn added_host_powers(old: Option<&VmSpec>, new: &VmSpec) -> impl Iterator<It
     };
     let adds_spoofing = (new.networks.iter())
         .any(|nic| nic.allow_spoofing && !old.is_some_and(|old| spoofs(old, nic)));
-    // A USB device needs no power, because an admin has offered it to the project.
+    // A named device needs no power, because an admin has offered it to the project.
     let adds_dedicated =
         new.dedicated.has_pooled() && old.is_none_or(|old| new.needs_reassignment(old));
     let adds_device =
