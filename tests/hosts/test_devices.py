@@ -74,7 +74,7 @@ def test_guest_has_a_serial_port_a_drive_and_a_folder(fleet):
 
     def assert_refused(vm, devices, reason):
         options = " ".join(f"--host-device {name}" for name in devices)
-        fleet.cli(f"vm create {vm} --image usb --memory 192MiB --no-wait {options}")
+        fleet.cli(f"vm create {vm} --image usb --memory 192MiB --detach {options}")
         wait_for("the refusal", lambda: reason in fleet.cli(f"vm show {vm}"))
 
     assert_refused("nas", ["scale", "archive", "media"], "the host is using it")
@@ -107,7 +107,7 @@ def test_usb_device_reaches_its_guest_after_replugging_and_after_a_failover(flee
     wait_for("the devices", lambda: fleet.cli("host device list h1").count("not offered") == 2)
     fleet.cli("project create office")
     fleet.cli(f"host device offer h1 stick --usb {STICK} --usb-serial mine --to office")
-    fleet.cli("vm create till --image usb --memory 192MiB --host-device stick --ha=recreate --no-wait")
+    fleet.cli("vm create till --image usb --memory 192MiB --host-device stick --ha=recreate --detach")
     assert "offers no device stick" in fleet.cli("vm explain till")
     fleet.cli(f"host device offer h1 stick --usb {STICK} --usb-serial mine --to default")
     boot = fleet.boot_id("till")
