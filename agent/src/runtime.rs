@@ -210,6 +210,7 @@ pub async fn run_with(
     let images = Arc::new(images);
     let files = VmFiles::open(&data_dir, vms_dir.clone())
         .map_err(|error| io(&vms_dir, error))?
+        .with_private_dir(images_dir.clone())
         .with_topology(config.topology().map_err(|error| RunError::Config(error.to_string()))?);
     let epochs = files
         .resident_epochs()

@@ -96,6 +96,10 @@ def test_guest_has_a_serial_port_a_drive_and_a_folder(fleet):
         fleet.cli("vm snapshot create nas running")
     for vm in ("thief", "nas"):
         fleet.cli(f"vm delete {vm}")
+    fleet.cli("pool create lvm --lvm-thin vg/data")
+    wait_for("the pool", lambda: "not found" in fleet.cli("pool show lvm"))
+    with pytest.raises(CommandError, match="is offered to guests"):
+        fleet.cli("pool format lvm --host h1 --drive spare --erase spare")
     assert (fleet.work / "drive-h1").read_bytes().startswith(b"data\n")
     assert host.run("cat /srv/media/file") == "guest"
 

@@ -1,7 +1,7 @@
 //! Checks the drives for a new pool, and erases those whose data the user has given up.
 
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::drive::{Drive, FormatDrives};
@@ -17,6 +17,12 @@ pub(crate) fn make_empty(request: &FormatDrives) -> io::Result<Vec<(String, Byte
     for ListedDrive { drive, partitions } in &chosen {
         let paths =
             Vec::from_iter(partitions.iter().chain([&drive.name]).map(|it| format!("/dev/{it}")));
+        // The drive of a stopped guest is not open, and may have no signature that is known here.
+        let is_same =
+            |link| fs::canonicalize(link).is_ok_and(|it| it == Path::new("/dev").join(&drive.name));
+        if request.offered.iter().any(is_same) {
+            return Err(refused(drive, "is offered to guests; see `novacron host device list`"));
+        }
         check_unused(drive, &paths)?;
         let unreadable = |error| refused(drive, &format!("cannot be read: {error}"));
         let signatures = listing::signatures(drive, partitions).map_err(unreadable)?;

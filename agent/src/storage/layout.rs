@@ -68,6 +68,8 @@ pub struct VmFiles {
     volumes: VolumeStore,
     swtpm_dir: Arc<Path>,
     topology: Arc<DedicatedInventory>,
+    /// The agent's directories apart from those of pools. No guest may have them as a folder.
+    private_dirs: Arc<[PathBuf]>,
 }
 
 /// Size above which a VM's console log is rotated before the VM starts. Only hosts without virtlogd
@@ -100,6 +102,7 @@ impl VmFiles {
         make_dir(&dir)?;
         encryption::set_homes(vec![dir.clone(), dir.join(replicas::REPLICAS)]);
         encryption::unlock(Path::new(firmware::LIBVIRT_DIR));
+        let private_dirs = [data_dir.to_owned(), dir.clone()].into();
         let dirs = Arc::new(StoragePools::open(data_dir, dir)?);
         let volumes = VolumeStore::open(Arc::clone(&dirs));
         Ok(Self {
@@ -107,7 +110,14 @@ impl VmFiles {
             volumes,
             swtpm_dir: Path::new(firmware::SWTPM_DIR).into(),
             topology: Arc::default(),
+            private_dirs,
         })
+    }
+
+    /// Adds a directory that no guest may have as a folder.
+    #[must_use]
+    pub(crate) fn with_private_dir(self, dir: PathBuf) -> Self {
+        Self { private_dirs: self.private_dirs.iter().cloned().chain([dir]).collect(), ..self }
     }
 
     /// Sets the NUMA nodes and dedicated CPUs against which domain specs are resolved.
@@ -236,9 +246,13 @@ impl VmFiles {
     fn host_devices(&self, vm: &DesiredVm) -> StorageResult<BTreeMap<Name, DeviceSource>> {
         let devices = vm.dedicated.as_ref().map(|it| it.host_devices.clone()).unwrap_or_default();
         for (name, source) in &devices {
-            let is_exposed = source.exposes(self.dirs.default_dir());
-            if let Some(needed) =
-                source.requirement().or(is_exposed.then_some("a path apart from the VMs' files"))
+            // A link such as /var/lib/novacron often leads to a larger file system.
+            let is_exposed = source.is_shared()
+                && (self.private_dirs.iter().cloned().chain(self.dirs.mounted().map(|it| it.1)))
+                    .any(|dir| source.exposes(&fs::canonicalize(&dir).unwrap_or(dir)));
+            if let Some(needed) = source
+                .requirement()
+                .or(is_exposed.then_some("a path apart from the agent's directories and pools"))
             {
                 return Err(StorageError::Refused(format!("device {name} needs {needed}")));
             }

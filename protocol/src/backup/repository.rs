@@ -37,6 +37,14 @@ impl RepositoryLocation {
     /// The region of an S3 location that names none.
     pub const DEFAULT_REGION: &str = "us-east-1";
 
+    /// Returns the path, if it is a directory.
+    pub fn path(&self) -> Option<&str> {
+        match self {
+            Self::Directory { path } => Some(path),
+            Self::S3 { .. } => None,
+        }
+    }
+
     /// Returns the Object Lock period in days, or 0.
     pub const fn lock_days(&self) -> u32 {
         match self {

@@ -63,6 +63,14 @@ impl DeviceSource {
         }
     }
 
+    /// Returns the path, if it is a drive.
+    pub fn drive(&self) -> Option<&str> {
+        match self {
+            Self::Drive(path) => Some(path),
+            _ => None,
+        }
+    }
+
     /// Whether several VMs can have it at once.
     pub const fn is_shared(&self) -> bool {
         matches!(self, Self::Folder(_))

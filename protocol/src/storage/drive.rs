@@ -153,6 +153,10 @@ pub struct FormatDrives {
     /// number, or its name if it has none.
     #[serde(default)]
     pub erase: Vec<String>,
+    /// Paths of the drives that the host offers to guests, which are refused. The control plane sets them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(ignore)]
+    pub offered: Vec<String>,
 }
 
 crate::impl_tagged!(FormatDrives);

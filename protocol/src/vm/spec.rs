@@ -1,5 +1,7 @@
 //! The VM spec: the user's description of a VM, independent of its host.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::cloud_init::CloudInit;
@@ -425,6 +427,18 @@ impl VmSpec {
             // QEMU cannot save the state of a folder, and a USB device's number changes at a boot.
             if self.on_host_shutdown == OnHostShutdown::Save {
                 errors.push("on_host_shutdown", "cannot be `save` for a VM with host devices");
+            }
+            // The next VM would get the drive with its data.
+            if self.placement.preemptible {
+                errors.push("placement/preemptible", "cannot be combined with host devices");
+            }
+            // A drive's name is its serial number in the guest.
+            let disks = self.disks.iter().map(|disk| &disk.name);
+            let mut serials = BTreeSet::from_iter(disks.map(serial_of).chain(["root"]));
+            let names = BTreeSet::from_iter(&self.dedicated.host_devices);
+            if let Some(name) = names.into_iter().find(|name| !serials.insert(serial_of(name))) {
+                let text = format!("a disk or another device has the name {}", serial_of(name));
+                errors.push("dedicated/host_devices", text);
             }
         }
     }

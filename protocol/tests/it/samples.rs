@@ -625,6 +625,7 @@ samples!(request: CallRequest {
             drives: vec!["sdb".to_owned()],
             redundancy: None,
             erase: vec!["S123".to_owned()],
+            offered: Vec::new(),
         })),
     "grow-disks": CallRequest::GrowDisks { .. } =>
         CallRequest::GrowDisks { vm: vm(), attempt: 3, sizes: vec![(None, ByteCount::mib(4))] },

@@ -54,12 +54,21 @@ impl Connection {
         for xml in active.filter_map(|it| it.xml_desc(0).ok()) {
             let document = Document::parse(&xml)?;
             let mut paths = document.descendants().filter_map(|it| it.attribute("dev"));
-            if paths.any(|path| fs::canonicalize(path).is_ok_and(|it| it == device)) {
+            if paths.any(|path| fs::canonicalize(path).is_ok_and(|it| is_part_of(&it, device))) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
+}
+
+/// Whether `device` is `drive` or one of its partitions.
+fn is_part_of(device: &Path, drive: &Path) -> bool {
+    let names = drive.file_name().zip(device.file_name());
+    device == drive
+        || names.is_some_and(|(drive, part)| {
+            Path::new("/sys/block").join(drive).join(part).join("partition").exists()
+        })
 }
 
 fn resolve(path: &Path) -> CallResult<PathBuf> {

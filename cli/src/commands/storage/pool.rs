@@ -228,7 +228,8 @@ fn format(invocation: &Invocation, args: FormatArgs) -> CliResult {
     let pool = resolve::find::<StoragePoolView>(client, &args.pool)?.view.meta;
     let host = resolve::find::<HostView>(client, &args.host)?.view.meta;
     let (drives, redundancy, erase) = (drives.clone(), *redundancy, erase.clone());
-    let body = FormatDrives { pool: pool.name.clone(), drives, redundancy, erase };
+    let body =
+        FormatDrives { pool: pool.name.clone(), drives, redundancy, erase, offered: Vec::new() };
     let request = ApiRequest::post_json(&format!("/hosts/{}/disks/format", host.id), &body);
     client.execute(&request.extend_timeout(FORMAT_TIMEOUT))?;
     let started = Instant::now();

@@ -18,7 +18,6 @@ use crate::constraints::site::most_beside;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::rejection::check_limit;
 use crate::resources::ResourceId;
-use crate::resources::host::Host;
 use crate::resources::pool::{PendingRemoval, StoragePool, StoragePoolSpec, StoragePoolStatus};
 use crate::resources::vm::Vm;
 use crate::store::{Manifest, default_project};
@@ -76,15 +75,7 @@ impl Transaction<'_> {
         let count =
             most_beside(&settings.host_labels, others().map(|it| &it.spec.settings.host_labels));
         check_limit(count, POOLS_MAX, "pools that one site can have")?;
-        if let Some(dir) = settings.backend.path().map(Path::new) {
-            let is_shown = |host: &&Host| host.spec.devices.iter().any(|it| it.source.exposes(dir));
-            if let Some(host) = self.hosts().find(is_shown) {
-                let dir = dir.display();
-                return Err(conflict!(
-                    "cannot use {dir} for a pool: {host} offers a folder there to guests"
-                ));
-            }
-        }
+        self.check_not_offered(settings.backend.path(), "pool")?;
         let mut others = others();
         match others.find(|other| locations_overlap(settings, &other.spec.settings)) {
             Some(other) => Err(conflict!(

@@ -187,6 +187,9 @@ impl Transaction<'_> {
         if *action == VmAction::Start && vm.is_released() {
             self.check_room_to_restart(vm)?;
         }
+        if matches!(action, VmAction::Start | VmAction::Restart(_)) {
+            self.complete_assignment(id)?;
+        }
         if admission == Admission::Queue {
             return self.enqueue(id, operation, intent.kind, QueuedWork::Action(action.clone()));
         }
@@ -213,6 +216,21 @@ impl Transaction<'_> {
             self.end_operation(operation, OperationStatus::Done);
         }
         Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Assigns the host devices that a VM lacks. A standby host that takes a VM over while it is cut off
+    /// may not know that a device is no longer free or offered.
+    fn complete_assignment(&mut self, id: VmId) -> Result<(), Rejection> {
+        let vm = self.resources.vms.require(id)?;
+        let is_lacking = |host: &&Host| {
+            !vm.spec.dedicated.host_devices.is_empty() && vm.assignment_on(host.meta.id).is_none()
+        };
+        let Some(host) = self.host_of(vm).filter(is_lacking) else { return Ok(()) };
+        let shortage = constraints::dedicated::shortage(self, vm, host);
+        check_feasible(vm, host, shortage.map(constraints::FilterReason::Dedicated).as_slice())?;
+        let host = host.meta.id;
+        self.assign_dedicated(id, host);
+        Ok(())
     }
 
     /// Records what `action` leaves of a VM. A trash entry gets the id of the deletion's `operation`.

@@ -290,6 +290,7 @@ impl Transaction<'_> {
     fn check_repository(&self, spec: &RepositorySpec) -> Result<(), Rejection> {
         self.check_sealed(&spec.secrets)?;
         let settings = &spec.settings;
+        self.check_not_offered(settings.location.path(), "repository")?;
         if let Some(host) = settings.host.as_ref().filter(|it| self.host_by_name(it).is_none()) {
             return Err(Rejection::not_found(format!("host {host}")));
         }

@@ -2,15 +2,16 @@
 
 use std::path::Path;
 
+use novacron_protocol::Name;
 use novacron_protocol::limits::{HOST_PROJECTS_MAX, NAMED_DEVICES_PER_HOST_MAX};
-use novacron_protocol::scheduling::device::NamedDevice;
+use novacron_protocol::scheduling::device::{DeviceSource, NamedDevice};
 
 use crate::apply::transaction::Transaction;
 use crate::constraints::dedicated::holders;
 use crate::outcome::Rejection;
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostSpec};
-use crate::resources::pool::StoragePool;
+use crate::resources::vm::Vm;
 use crate::resources::{ResourceId, ResourceKind};
 
 impl Transaction<'_> {
@@ -30,25 +31,11 @@ impl Transaction<'_> {
         for (at, device) in devices.iter().enumerate() {
             self.check_device(device, &devices[..at]).map_err(|it| it.on("devices"))?;
         }
-        for NamedDevice { name, source, .. } in &host.spec.devices {
-            let new = devices.iter().find(|it| it.name == *name);
-            for vm in holders(self, host, name) {
-                let Some(new) = new.filter(|it| it.projects.contains(&vm.meta.project)) else {
-                    let hint = "remove it from the VM's `dedicated.host_devices` first";
-                    let rejection =
-                        conflict!("cannot withdraw device {name} of {host}: {vm} has it; {hint}");
-                    return Err(rejection.on("devices"));
-                };
-                // Only a USB device can be exchanged under a running guest.
-                let is_pluggable = source.usb().and(new.source.usb()).is_some();
-                let is_allowed =
-                    new.source.is_shared() == source.is_shared() && vm.is_confirmed_off();
-                if new.source != *source && !is_pluggable && !is_allowed {
-                    let hint = "stop the VM first, and keep a folder a folder";
-                    let rejection =
-                        conflict!("cannot change device {name} of {host}: {vm} has it; {hint}");
-                    return Err(rejection.on("devices"));
-                }
+        // After a restore of the control plane, a VM can have a device that the host's spec lacks.
+        for vm in self.vms_on(host.meta.id) {
+            let assigned = vm.assignment_on(host.meta.id).into_iter();
+            for (name, source) in assigned.flat_map(|it| &it.host_devices) {
+                check_holder(host, devices, vm, name, source).map_err(|it| it.on("devices"))?;
             }
         }
         Ok(())
@@ -56,9 +43,7 @@ impl Transaction<'_> {
 
     fn check_device(&self, device: &NamedDevice, others: &[NamedDevice]) -> Result<(), Rejection> {
         let NamedDevice { name, source, projects } = device;
-        let is_exposed = |pool: &&StoragePool| {
-            pool.spec.settings.backend.path().is_some_and(|dir| source.exposes(Path::new(dir)))
-        };
+        let is_exposed = |dir: Option<&str>| dir.is_some_and(|dir| source.exposes(Path::new(dir)));
         let message = if let Some(needed) = source.requirement() {
             format!("device {name} needs {needed}")
         } else if !(1..=HOST_PROJECTS_MAX).contains(&projects.len()) {
@@ -67,12 +52,31 @@ impl Transaction<'_> {
             format!("two devices have the name {name}")
         } else if let Some(other) = others.iter().find(|it| it.source.overlaps(source)) {
             format!("device {name} ({source}) overlaps device {} ({})", other.name, other.source)
-        } else if let Some(pool) = self.pools().find(is_exposed) {
+        } else if let Some(pool) =
+            self.pools().find(|it| is_exposed(it.spec.settings.backend.path()))
+        {
             format!("device {name} ({source}) overlaps {pool}")
+        } else if let Some(repository) =
+            self.repositories().find(|it| is_exposed(it.spec.settings.location.path()))
+        {
+            format!("device {name} ({source}) overlaps {repository}")
         } else {
             return projects.iter().try_for_each(|project| self.require_project(project).map(drop));
         };
         Err(Rejection::invalid("devices", message))
+    }
+
+    /// Checks that no guest can reach `dir`, which is to hold a `kind` such as "pool".
+    pub(crate) fn check_not_offered(&self, dir: Option<&str>, kind: &str) -> Result<(), Rejection> {
+        let Some(dir) = dir else { return Ok(()) };
+        let exposes =
+            |host: &&Host| host.spec.devices.iter().any(|it| it.source.exposes(Path::new(dir)));
+        match self.hosts().find(exposes) {
+            Some(host) => Err(conflict!(
+                "cannot use {dir} for a {kind}: {host} offers a folder there to guests"
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Stores the checked `devices`. A VM follows a new source, so that a broken device can be replaced.
@@ -104,4 +108,40 @@ impl Transaction<'_> {
             self.emit(EventKind::Updated(ResourceKind::Host), ResourceId::Host(id), message);
         }
     }
+}
+
+/// Checks that `vm`, which has `source` as `name`, keeps its device if `host` offers the `devices`.
+fn check_holder(
+    host: &Host,
+    devices: &[NamedDevice],
+    vm: &Vm,
+    name: &Name,
+    source: &DeviceSource,
+) -> Result<(), Rejection> {
+    let is_named = |it: &&NamedDevice| it.name == *name;
+    let (old, new) = (host.spec.devices.iter().find(is_named), devices.iter().find(is_named));
+    if new.is_none()
+        && let Some(other) = devices.iter().find(|it| it.source.overlaps(source))
+        && !host.spec.devices.contains(other)
+    {
+        return Err(conflict!(
+            "cannot offer device {} of {host}: {vm} has it as {name}",
+            other.name
+        ));
+    }
+    if old == new {
+        return Ok(());
+    }
+    let Some(new) = new.filter(|it| it.projects.contains(&vm.meta.project)) else {
+        let hint = "remove it from the VM's `dedicated.host_devices` first";
+        return Err(conflict!("cannot withdraw device {name} of {host}: {vm} has it; {hint}"));
+    };
+    // Only a USB device can be exchanged under a running guest.
+    let is_pluggable = source.usb().and(new.source.usb()).is_some();
+    let is_allowed = new.source.is_shared() == source.is_shared() && vm.is_confirmed_off();
+    if new.source != *source && !is_pluggable && !is_allowed {
+        let hint = "stop the VM first, and keep a folder a folder";
+        return Err(conflict!("cannot change device {name} of {host}: {vm} has it; {hint}"));
+    }
+    Ok(())
 }

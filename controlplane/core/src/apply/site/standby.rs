@@ -187,6 +187,7 @@ impl Transaction<'_> {
         let may_leave = |vm: &Vm| {
             self.choose_standby(vm).is_some_and(|it| it.meta.id == host.meta.id)
                 && self.may_fail_over(own.meta.id, vm)
+                && dedicated::shortage(self, vm, host).is_none()
                 && vm.status.restore.is_none()
                 && !self.awaits_trashed_disks(vm)
         };

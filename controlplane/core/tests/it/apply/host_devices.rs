@@ -1,14 +1,19 @@
 //! Devices that hosts offer to projects.
 
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::VmCommand;
+use novacron_controlplane_core::command::{HostCommand, VmCommand};
 use novacron_controlplane_core::outcome::ApplyResult;
+use novacron_controlplane_core::resources::backup::repository::RepositorySpec;
 use novacron_controlplane_core::store::Manifest;
+use novacron_protocol::backup::repository::{RepositoryLocation, RepositorySettings};
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::scheduling::device::{DeviceSource, NamedDevice};
 use novacron_protocol::scheduling::usb::UsbSelector;
 use novacron_protocol::storage::pool::PoolBackend;
 use novacron_protocol::vm::{HaPolicy, VmState};
 
+use super::backups::object;
 use super::site_voters::VotingSite;
 use crate::fixture::{Fixture, host, name, new_vm, vm};
 
@@ -101,4 +106,52 @@ fn folder_is_shared_and_stays_apart_from_pools() {
     run(&mut lab, 1).unwrap();
     run(&mut lab, 2).unwrap();
     assert_refused(offer(&mut lab, 1, &[("printer", folder("/srv/b"))]), "stop the VM first");
+}
+
+#[test]
+fn folder_stays_apart_from_repositories() {
+    let mut lab = VotingSite::new(1).lab;
+    let create = |lab: &mut Fixture, n: u128, path: &str| {
+        let settings =
+            RepositorySettings::new(RepositoryLocation::Directory { path: path.to_owned() });
+        let secrets = Sealed { key: 1, bytes: vec![1] };
+        let spec = RepositorySpec { settings, secrets, imported: false, is_scoped: false };
+        lab.apply(Command::create(Manifest::new(object(n), name(&format!("r{n}")), spec)))
+    };
+    create(&mut lab, 1, "/mnt/nas/backups").unwrap();
+    assert_refused(offer(&mut lab, 1, &[("share", folder("/mnt/nas"))]), "overlaps repository r1");
+    offer(&mut lab, 1, &[("share", folder("/srv/a"))]).unwrap();
+    assert_refused(create(&mut lab, 2, "/srv/a/backups"), "offers a folder there");
+}
+
+#[test]
+fn standby_host_takes_no_vm_over_whose_device_another_vm_has() {
+    let mut lab = VotingSite::new(2).lab;
+    for n in [1, 2] {
+        offer(&mut lab, n, &[("printer", usb("1-1"))]).unwrap();
+    }
+    run(&mut lab, 1).unwrap();
+    let is_armed = |lab: &Fixture| {
+        lab.state.vm(vm(1)).unwrap().status.standby.as_ref().is_some_and(|it| it.plan.is_armed)
+    };
+    // The plan of a disconnected host keeps its standby host.
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    assert!(is_armed(&lab));
+    let mut new = new_vm(2, "other");
+    new.spec.dedicated.host_devices = vec![name("printer")];
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(2), host: host(2) }).unwrap();
+    assert!(!is_armed(&lab));
+}
+
+#[test]
+fn vm_with_a_device_is_not_preemptible_and_has_no_disk_of_that_name() {
+    let mut lab = VotingSite::new(1).lab;
+    let mut new = new_vm(1, "nas");
+    new.spec.dedicated.host_devices = vec![name("root")];
+    assert_refused(lab.apply(VmCommand::Create(new.clone())), "has the name root");
+    (new.spec.dedicated.host_devices, new.spec.placement.preemptible) =
+        (vec![name("archive")], true);
+    assert_refused(lab.apply(VmCommand::Create(new)), "cannot be combined with host devices");
 }

@@ -29,12 +29,15 @@ pub(crate) async fn list(mut ctx: RequestContext) -> ApiResult {
 
 /// Make the storage of an LVM-thin or ZFS pool on a host, from whole drives.
 ///
-/// A drive that is in use is refused, and so is one with a signature unless `erase` names it. The pool
+/// A drive that is in use or offered to guests is refused, and so is one with a signature unless `erase` names it. The pool
 /// becomes ready on the host shortly afterwards.
 #[utoipa::path(post, path = "/api/v1/hosts/{host}/disks/format", operation_id = "format_disks",
     request_body(content = FormatDrives, example = json!({"pool": "fast", "drives": ["sdb", "sdc"]})),
     responses((status = 204, description = "The drives hold the pool")))]
-pub(crate) async fn format(ctx: RequestContext, Json(request): Json<FormatDrives>) -> ApiResult {
+pub(crate) async fn format(
+    ctx: RequestContext,
+    Json(mut request): Json<FormatDrives>,
+) -> ApiResult {
     if let Some((field, message)) = request.first_error() {
         return Err(ApiError::invalid(&format!("/{field}"), message));
     }
@@ -53,6 +56,8 @@ pub(crate) async fn format(ctx: RequestContext, Json(request): Json<FormatDrives
         let hint = "check the pool's site and host labels";
         return Err(ApiError::new(ProblemCode::Conflict, detail).hint(hint));
     }
+    let offered = host.spec.devices.iter().filter_map(|it| it.source.drive());
+    request.offered = offered.map(str::to_owned).collect();
     match ctx.call_host(host.meta.id, &CallRequest::FormatDrives(Box::new(request))).await? {
         CallResponse::Done => Ok(ApiResponse::empty()),
         other => Err(unexpected_response(&other)),
