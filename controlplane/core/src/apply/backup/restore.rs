@@ -603,11 +603,14 @@ fn check_disks(vm: &Vm, metadata: &BackupMetadata, chosen: &[Name]) -> Result<()
             None if saved.name.as_str() == ROOT_DISK => vm.root_disk().round_up(ByteCount::SECTOR),
             None => ByteCount::ZERO,
         };
-        if size < saved.size {
+        // LVM and ZFS round a disk up, so the backup can be larger than the size in its own spec.
+        let image = metadata.boot.as_ref().and_then(|boot| Some(boot.disk()?.virtual_size));
+        let specified = earlier.map(|disk| disk.size).or(metadata.spec.disk.max(image));
+        let needed = specified.map_or(saved.size, |size| size.min(saved.size));
+        if size < needed {
             return Err(conflict!(
-                "{vm} has no disk {} of at least {}; add or enlarge it, or choose other disks",
-                saved.name,
-                saved.size
+                "{vm} has no disk {} of at least {needed}; add or enlarge it, or choose other disks",
+                saved.name
             ));
         }
     }
