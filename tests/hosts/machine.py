@@ -10,7 +10,7 @@ import subprocess
 import threading
 import time
 from pathlib import Path
-from socket import AF_INET, SOCK_DGRAM, socket as Socket
+from socket import AF_INET, AF_UNIX, SOCK_DGRAM, socket as Socket
 
 import pytest
 
@@ -99,6 +99,7 @@ class Machine:
         options += f"""
             -machine q35,kernel-irqchip=split -smp {self.cpus},sockets={self.numa_nodes} -m 4096
             -uuid 6e657374-6564-4000-8000-00000000000{self.number} -nodefaults -display none
+            -monitor unix:/run/{self.name}.monitor,server,nowait
             -device intel-iommu,intremap=on,caching-mode=on
             -drive if=none,id=root,format=raw,file=nbd:unix:{socket} -device virtio-blk-pci,drive=root,addr=1
             -netdev tap,id=lan,ifname={tap},script=no,downscript=no
@@ -135,6 +136,16 @@ class Machine:
             while qemu.poll() is None:
                 sender.sendto(b"", (self.address, DISCARD_PORT))
                 time.sleep(1)
+
+    def monitor(self, command):
+        """Changes the host's hardware with a command of QEMU's monitor."""
+        with Socket(AF_UNIX) as socket:
+            socket.connect(f"/run/{self.name}.monitor")
+            socket.sendall(f"{command}\n".encode())
+            output = b""
+            while output.count(b"(qemu)") < 2:
+                output += socket.recv(4096)
+        assert b"Error" not in output, output
 
     def cut_power(self):
         """Stops the host at once. It loses its page cache and every write that its drive has not flushed."""

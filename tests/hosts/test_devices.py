@@ -2,11 +2,10 @@
 
 import shlex
 from concurrent.futures import ThreadPoolExecutor
-from socket import AF_UNIX, socket as Socket
 
 import pytest
 
-from fleet import GUEST, LEASE_S, Fleet
+from fleet import DATA_DISK, GUEST, LEASE_S, Fleet
 from machine import TARGET, CommandError, run, wait_for
 
 #: The vendor and product ID of QEMU's USB stick.
@@ -17,7 +16,7 @@ STICK = "46f4:0001"
 def fleet(request):
     with Fleet(f"devices-{request.param}") as fleet, ThreadPoolExecutor() as threads:
         for name in ["h1", "h2"] if request.param == "trixie" else ["h1"]:
-            devices = f"-device qemu-xhci -monitor unix:/run/{name}.monitor,server,nowait"
+            devices = "-device qemu-xhci"
             for serial in ("mine", "other"):
                 (file := fleet.work / f"{serial}-{name}").write_text(file.name.ljust(1 << 20))
                 devices += f" -blockdev driver=file,node-name={serial},filename={file}"
@@ -43,18 +42,8 @@ def import_guest_with_usb(fleet):
     fleet.cli(f"image import usb --kernel {root}/vmlinuz --initrd {initrd} --cmdline {cmdline}")
 
 
-def monitor(host, command):
-    with Socket(AF_UNIX) as socket:
-        socket.connect(f"/run/{host.name}.monitor")
-        socket.sendall(f"{command}\n".encode())
-        output = b""
-        while output.count(b"(qemu)") < 2:
-            output += socket.recv(4096)
-    assert b"Error" not in output, output
-
-
 def plug(host, serial, port):
-    monitor(host, f"device_add usb-storage,id={serial},drive={serial},serial={serial},port={port}")
+    host.monitor(f"device_add usb-storage,id={serial},drive={serial},serial={serial},port={port}")
 
 
 def sticks(fleet):
@@ -94,6 +83,9 @@ def test_guest_has_a_serial_port_a_drive_and_a_folder(fleet):
     fleet.back_up("nas")
     with pytest.raises(CommandError, match="cannot include the host's drive"):
         fleet.cli("vm snapshot create nas running")
+    fleet.create("viewer", "--host-device media", DATA_DISK, image="usb", memory="192MiB")
+    with pytest.raises(CommandError, match="stop it first"):
+        fleet.cli("vm snapshot create viewer running")
     for vm in ("thief", "nas"):
         fleet.cli(f"vm delete {vm}")
     fleet.cli("pool create lvm --lvm-thin vg/data")
@@ -118,10 +110,8 @@ def test_usb_device_reaches_its_guest_after_replugging_and_after_a_failover(flee
     wait_for("the device", lambda: sticks(fleet) == ["mine-h1"])
     with pytest.raises(CommandError, match="cannot withdraw device stick"):
         fleet.cli("host device withdraw h1 stick")
-    with pytest.raises(CommandError, match="stop it first"):
-        fleet.cli("vm snapshot create till running")
 
-    monitor(host, "device_del mine")
+    host.monitor("device_del mine")
     wait_for("the device to leave", lambda: not sticks(fleet) and "assigned, unplugged" in fleet.cli("host device list h1"))
     # The agent also notices what happened while it was stopped.
     host.run("systemctl stop novacron-agent")
