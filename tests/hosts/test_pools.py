@@ -170,6 +170,8 @@ def test_exported_zfs_pool_is_not_offered_for_erasure(fleet):
 
 def test_full_pool_pauses_its_guest_until_there_is_space(fleet):
     [host, *_] = fleet.hosts
+    # A host that is short of space would make room by purging the trash.
+    wait_for("an empty trash", lambda: fleet.cli("trash purge --all >/dev/null; echo done") and not fleet.json("trash list"))
     fleet.create("db", ON_H1, 'disks = [{ name = "data", size = "16MiB", pool = "lvm" }]\n')
     boot = fleet.boot_id("db")
     host.run("lvcreate --thinpool my-vg/data --virtualsize 1G --name filler; dd if=/dev/zero of=/dev/my-vg/filler bs=4M oflag=direct || true")
