@@ -1,4 +1,4 @@
-"""The USB devices, serial ports, drives and folders of a host."""
+"""The USB devices, serial ports, drives, folders and mediated devices of a host."""
 
 import shlex
 from concurrent.futures import ThreadPoolExecutor
@@ -94,6 +94,22 @@ def test_guest_has_a_serial_port_a_drive_and_a_folder(fleet):
         fleet.cli("pool format lvm --host h1 --drive spare --erase spare")
     assert (fleet.work / "drive-h1").read_bytes().startswith(b"data\n")
     assert host.run("cat /srv/media/file") == "guest"
+
+
+def test_each_guest_gets_a_mediated_device_of_its_own(fleet):
+    [host, *_], uuids = fleet.hosts, [f"00000000-0000-4000-8000-00000000000{number}" for number in (1, 2, 3)]
+    if not (module := host.image / "mtty.ko").exists():
+        pytest.skip("the sample driver is built only for Debian 13")
+    host.upload("/root", module)
+    host.run(f"""modprobe -a mdev vfio vfio_iommu_type1; insmod mtty.ko
+        for uuid in {uuids[0]} {uuids[1]}; do echo $uuid >/sys/class/mdev_bus/mtty/mdev_supported_types/mtty-1/create; done
+        cat >/etc/novacron/agent.d/pool.toml; systemctl restart novacron-agent""", stdin=f"dedicated.devices.shares = {uuids}".encode())
+    for vm in ("one", "two"):
+        fleet.create(vm, "--device shares=1")
+        assert fleet.guest(vm, "grep -lx 0x4348 /sys/bus/pci/devices/*/vendor | wc -l") == "1"
+    assert {fleet.json(f"vm show {vm}")["dedicated"]["devices"][0]["mediated"] for vm in ("one", "two")} == set(uuids[:2])
+    fleet.cli("vm create three --image small --memory 128MiB --device shares=1 --detach")
+    assert "lacks 1 free device" in fleet.cli("vm explain three")
 
 
 def test_usb_device_reaches_its_guest_after_replugging_and_after_a_failover(fleet):

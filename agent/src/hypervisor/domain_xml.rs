@@ -661,6 +661,7 @@ mod tests {
     #[test]
     fn dedicated_resources_match_the_libvirt_schema() {
         let device = |addresses: &[&str]| PciDevice {
+            mediated: None,
             functions: addresses.iter().map(|it| it.parse().unwrap()).collect(),
             node: None,
         };

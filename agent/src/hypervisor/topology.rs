@@ -10,7 +10,7 @@ use novacron_protocol::limits::{
 use novacron_protocol::scheduling::dedicated::{
     CpuSet, DedicatedInventory, HostPciAddress, HugepageSize, NumaNode, PciDevice,
 };
-use novacron_protocol::{ByteCount, Name};
+use novacron_protocol::{ByteCount, Name, ObjectId};
 use serde::Deserialize;
 
 /// The `[dedicated]` section of `agent.toml`: resources that VMs can have for themselves.
@@ -19,8 +19,19 @@ use serde::Deserialize;
 pub struct DedicatedConfig {
     /// The host CPUs for pinned vCPUs. Other VMs do not run on them.
     pub cpus: CpuSet,
-    /// The PCI devices of each device pool.
-    pub devices: BTreeMap<Name, Vec<HostPciAddress>>,
+    /// The devices of each device pool.
+    pub devices: BTreeMap<Name, Vec<DeviceId>>,
+}
+
+/// A member of a device pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, derive_more::Display)]
+#[serde(
+    untagged,
+    expecting = "must be a PCI address such as 0000:3b:00.0, or the UUID of a mediated device"
+)]
+pub enum DeviceId {
+    Pci(HostPciAddress),
+    Mediated(ObjectId),
 }
 
 /// A `[dedicated]` section that does not match the machine.
@@ -33,7 +44,7 @@ pub enum TopologyError {
     #[error("dedicated.cpus must leave a CPU for the host and QEMU's other threads")]
     NoSharedCpu,
     #[error("dedicated.devices lists {0} twice, or together with another function of its device")]
-    DuplicateDevice(HostPciAddress),
+    DuplicateDevice(DeviceId),
     #[error(
         "dedicated.devices exceeds {POOLS_PER_HOST_MAX} pools or {DEVICES_PER_HOST_MAX} functions"
     )]
@@ -49,6 +60,8 @@ enum DeviceError {
     NotIsolated(HostPciAddress),
     #[error("{0} is not bound to vfio-pci")]
     NotVfio(HostPciAddress),
+    #[error("it does not exist; start it with mdevctl")]
+    NoMediatedDevice,
 }
 
 /// Prefix of the class code of PCI-to-PCI bridges, which may share an IOMMU group with a device.
@@ -73,12 +86,17 @@ pub fn read(sys: &Path, config: &DedicatedConfig) -> Result<DedicatedInventory, 
     if found.count() > 0 && nodes.iter().all(|node| node.shared_cpus.count() == 0) {
         return Err(TopologyError::NoSharedCpu);
     }
-    let (mut devices, mut seen) = (BTreeMap::new(), BTreeSet::new());
+    let (mut devices, mut seen) = (BTreeMap::new(), Vec::<PciDevice>::new());
     for (pool, addresses) in &config.devices {
         let mut usable = Vec::new();
         for &address in addresses {
-            match read_device(sys, address) {
-                Ok(device) if device.functions.iter().all(|it| seen.insert(*it)) => {
+            let found = match address {
+                DeviceId::Pci(address) => read_device(sys, address),
+                DeviceId::Mediated(uuid) => read_mediated(sys, uuid),
+            };
+            match found {
+                Ok(device) if !seen.iter().any(|it| it.overlaps(&device)) => {
+                    seen.push(device.clone());
                     usable.push(device);
                 }
                 Ok(_) => return Err(TopologyError::DuplicateDevice(address)),
@@ -87,7 +105,8 @@ pub fn read(sys: &Path, config: &DedicatedConfig) -> Result<DedicatedInventory, 
         }
         devices.insert(pool.clone(), usable);
     }
-    if devices.len() > POOLS_PER_HOST_MAX || seen.len() > DEVICES_PER_HOST_MAX {
+    let functions: usize = seen.iter().map(|it| it.functions.len().max(1)).sum();
+    if devices.len() > POOLS_PER_HOST_MAX || functions > DEVICES_PER_HOST_MAX {
         return Err(TopologyError::TooManyDevices);
     }
     Ok(DedicatedInventory { nodes, devices })
@@ -145,8 +164,18 @@ fn read_device(sys: &Path, address: HostPciAddress) -> Result<PciDevice, DeviceE
     // An unknown node is -1, which does not parse.
     Ok(PciDevice {
         functions: functions.into_iter().collect(),
+        mediated: None,
         node: parse(&file(address, "numa_node")),
     })
+}
+
+/// See "VFIO Mediated devices" in the kernel's documentation.
+fn read_mediated(sys: &Path, uuid: ObjectId) -> Result<PciDevice, DeviceError> {
+    let link = sys.join(format!("bus/mdev/devices/{uuid}"));
+    let dir = link.canonicalize().map_err(|_| DeviceError::NoMediatedDevice)?;
+    // The directory is inside that of its physical device.
+    let node = parse(&dir.with_file_name("numa_node"));
+    Ok(PciDevice { functions: Vec::new(), mediated: Some(uuid), node })
 }
 
 pub(super) fn parse<T: FromStr>(file: &Path) -> Option<T> {
@@ -204,7 +233,9 @@ mod tests {
     }
 
     fn offered(cpus: &str, gpus: &[&str]) -> Result<DedicatedInventory, TopologyError> {
-        let devices = [("gpu".parse().unwrap(), gpus.iter().copied().map(pci).collect())].into();
+        let devices =
+            [("gpu".parse().unwrap(), gpus.iter().map(|it| DeviceId::Pci(pci(it))).collect())]
+                .into();
         read(sysfs().path(), &DedicatedConfig { cpus: cpus.parse().unwrap(), devices })
     }
 
@@ -226,11 +257,15 @@ mod tests {
     #[test]
     fn only_isolated_vfio_devices_are_offered() {
         let found = offered("", &["01:00.0", "02:00.0", "03:00.0", "09:00.0"]).unwrap();
-        let gpu = PciDevice { functions: vec![pci("01:00.0"), pci("01:00.1")], node: Some(1) };
+        let gpu = PciDevice {
+            functions: vec![pci("01:00.0"), pci("01:00.1")],
+            mediated: None,
+            node: Some(1),
+        };
         assert_eq!(found.devices.into_values().collect::<Vec<_>>(), [[gpu]]);
         let shared = read_device(sysfs().path(), pci("03:00.0"));
         assert_eq!(shared, Err(DeviceError::NotIsolated(pci("04:00.0"))));
         let twice = offered("", &["01:00.0", "01:00.1"]);
-        assert_eq!(twice, Err(TopologyError::DuplicateDevice(pci("01:00.1"))));
+        assert_eq!(twice, Err(TopologyError::DuplicateDevice(DeviceId::Pci(pci("01:00.1")))));
     }
 }

@@ -15,7 +15,7 @@ use super::device::DeviceSource;
 use crate::limits::{
     DEVICE_PATH_LEN_MAX, DEVICES_PER_VM_MAX, NAMED_DEVICES_PER_VM_MAX, PCI_FUNCTIONS_MAX,
 };
-use crate::{ByteCount, Name, VcpuCount};
+use crate::{ByteCount, Name, ObjectId, VcpuCount};
 
 /// Host resources for the exclusive use of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -159,8 +159,19 @@ pub struct PciDevice {
     /// Host addresses of the functions that are assigned together, such as a GPU and its audio.
     #[schema(value_type = Vec<String>)]
     pub functions: Vec<HostPciAddress>,
+    /// The UUID of a mediated device, such as a share of a GPU. It has no `functions`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mediated: Option<ObjectId>,
     /// The NUMA node to which the device is attached, if known.
     pub node: Option<u16>,
+}
+
+impl PciDevice {
+    /// Whether two VMs cannot have one of them each.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.mediated.is_some_and(|it| Some(it) == other.mediated)
+            || self.functions.iter().any(|it| other.functions.contains(it))
+    }
 }
 
 impl DedicatedInventory {
@@ -168,7 +179,7 @@ impl DedicatedInventory {
     pub fn with_pool(pool: Name, count: u32) -> Self {
         let device = |domain| {
             let address = HostPciAddress { domain, bus: 1, slot: 0, function: 0 };
-            PciDevice { functions: vec![address], node: None }
+            PciDevice { functions: vec![address], mediated: None, node: None }
         };
         Self { nodes: Vec::new(), devices: [(pool, (0..count).map(device).collect())].into() }
     }
@@ -230,8 +241,11 @@ impl fmt::Display for DedicatedAssignment {
             _ => format!("node {node} (CPUs {})", cpus.iter().copied().collect::<CpuSet>()),
         });
         let devices = self.devices.iter().flat_map(|it| &it.functions).map(ToString::to_string);
+        let mediated = self.devices.iter().filter_map(|it| Some(it.mediated?.to_string()));
         let named = self.host_devices.iter().map(|(name, source)| format!("{name} ({source})"));
-        f.write_str(&nodes.chain(devices).chain(named).collect::<Vec<_>>().join(", "))
+        f.write_str(
+            &nodes.chain(devices).chain(mediated).chain(named).collect::<Vec<_>>().join(", "),
+        )
     }
 }
 

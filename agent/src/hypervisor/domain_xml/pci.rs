@@ -109,6 +109,15 @@ pub(super) fn seed_slot(spec: &DomainSpec) -> u8 {
 /// Renders the passed-through devices, each behind its own root port after [`last_slot`].
 pub(super) fn render_host_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     for (port, device) in (last_slot(spec) + 1..=u8::MAX).zip(&spec.pci_devices) {
+        if let Some(uuid) = device.mediated {
+            xml.open("hostdev", &[("mode", "subsystem"), ("type", "mdev"), ("model", "vfio-pci")]);
+            xml.open("source", &[]);
+            xml.empty("address", &[("uuid", &uuid.to_string())]);
+            xml.close("source");
+            xml.empty("alias", &[("name", &format!("ua-pci-{port}-0"))]);
+            PciAddress { bus: port, slot: 0, function: 0 }.render_function(xml, false);
+            xml.close("hostdev");
+        }
         for (function, host) in (0..=u8::MAX).zip(&device.functions) {
             // The operator binds the device to vfio-pci, so libvirt never takes one from the host.
             xml.open("hostdev", &[("mode", "subsystem"), ("type", "pci"), ("managed", "no")]);

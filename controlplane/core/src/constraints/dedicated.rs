@@ -128,10 +128,8 @@ fn free(state: &State, host: &Host, except: Option<VmId>) -> DedicatedInventory 
     let mut free = inventory.map(|inventory| inventory.dedicated.clone()).unwrap_or_default();
     for vm in state.vms_on(host.meta.id).filter(|vm| Some(vm.meta.id) != except) {
         let Some(taken) = vm.assignment_on(host.meta.id) else { continue };
-        for function in taken.devices.iter().flat_map(|device| &device.functions) {
-            for pool in free.devices.values_mut() {
-                pool.retain(|device| !device.functions.contains(function));
-            }
+        for pool in free.devices.values_mut() {
+            pool.retain(|device| !taken.devices.iter().any(|it| it.overlaps(device)));
         }
         for share in &taken.nodes {
             for node in &mut free.nodes {

@@ -34,7 +34,7 @@ export function VmDedicatedCard({ vm }: { vm: Schema<"VmView"> }) {
   const named = request?.host_devices?.join(", ") ?? "";
   if (!isBound && !pools && !named) return null;
   const nodes = vm.dedicated?.nodes ?? [];
-  const addresses = vm.dedicated?.devices.flatMap((it) => it.functions);
+  const addresses = vm.dedicated?.devices.flatMap((it) => it.mediated ?? it.functions);
   return (
     <Card title="Dedicated resources">
       <Properties
