@@ -57,6 +57,19 @@ class Fleet:
         with (self.directory / f"{name}.log").open("w") as log:
             self.servers.append(subprocess.Popen(argv, stdout=log, stderr=log))
 
+    def serve_nfs(self):
+        """Exports a directory as OUTSIDE:/pool."""
+        export, config = self.work / "export", self.work / "ganesha.conf"
+        export.mkdir()
+        config.write_text(f"""
+            NFS_CORE_PARAM {{ Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}
+            NFSv4 {{ Graceless = true; RecoveryRoot = "{self.work}"; Only_Numeric_Owners = true; }}
+            EXPORT {{
+                Export_Id = 1; Path = "{export}"; Pseudo = /pool;
+                Access_Type = RW; Squash = No_Root_Squash; SecType = sys; FSAL {{ Name = VFS; }}
+            }}""")
+        self.serve("nfs", "ganesha.nfsd", "-F", "-f", config, "-L", "STDOUT", "-p", "/run/ganesha.pid")
+
     def start_member(self):
         """Runs the control plane outside the hosts, so that it outlives them."""
         program, config = self.work / "usr/bin/novacron-controlplane", self.work / "controlplane.toml"

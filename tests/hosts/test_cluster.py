@@ -36,16 +36,7 @@ def test_vxlan_and_vlan_connect_guests_and_security_groups_filter_them(fleet):
 
 
 def test_guest_migrates_on_nfs(fleet):
-    export, config = fleet.work / "export", fleet.work / "ganesha.conf"
-    export.mkdir()
-    config.write_text(f"""
-        NFS_CORE_PARAM {{ Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}
-        NFSv4 {{ Graceless = true; RecoveryRoot = "{fleet.work}"; Only_Numeric_Owners = true; }}
-        EXPORT {{
-            Export_Id = 1; Path = "{export}"; Pseudo = /pool;
-            Access_Type = RW; Squash = No_Root_Squash; SecType = sys; FSAL {{ Name = VFS; }}
-        }}""")
-    fleet.serve("nfs", "ganesha.nfsd", "-F", "-f", config, "-L", "STDOUT", "-p", "/run/ganesha.pid")
+    fleet.serve_nfs()
     # Not version 4.2: see findings/ganesha-read-plus.sh.
     for host in fleet.hosts:
         host.run(f"echo '{OUTSIDE}:/pool /nas nfs vers=4.1,hard,_netdev,nofail 0 0' >>/etc/fstab; mkdir /nas; mount /nas")

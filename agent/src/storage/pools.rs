@@ -5,6 +5,7 @@
 //! checked on a separate thread with a timeout, so a hang affects only the VMs in that pool.
 
 mod identity;
+mod nfs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::{io, iter, thread};
 
 use identity::LocalDirs;
 pub(crate) use identity::{PoolFault, token_key};
+use nfs::NfsMount;
 use novacron_protocol::storage::drive::FormatDrives;
 use novacron_protocol::storage::pool::{
     DesiredPool, DiskCache, LockSupport, PoolFeature, PoolSpace,
@@ -35,7 +37,7 @@ use crate::encryption;
 #[derive(Debug)]
 pub struct StoragePools {
     default_dir: PathBuf,
-    pools: Mutex<BTreeMap<Name, Arc<HostPool>>>,
+    pools: Arc<Mutex<BTreeMap<Name, Arc<HostPool>>>>,
     local: Arc<LocalDirs>,
     /// Paths on hung file systems: an access timed out and its thread is still blocked.
     hung: Arc<Mutex<BTreeSet<PathBuf>>>,
@@ -48,6 +50,7 @@ pub struct StoragePools {
 struct HostPool {
     desired: DesiredPool,
     backend: StorageResult<Arc<dyn StorageBackend>>,
+    mount: Option<Arc<NfsMount>>,
     /// Result of the latest check: the token of a shared pool, or the fault.
     checked: Arc<Mutex<Option<PoolCheck>>>,
 }
@@ -66,6 +69,7 @@ impl HostPool {
 
     fn verify(&self, local: &LocalDirs) -> PoolCheck {
         let backend = self.backend.clone()?;
+        self.mount.iter().try_for_each(|it| it.ensure(self.desired.token.is_none()))?;
         match backend.dir() {
             Some(dir) if !backend.is_shared() => local
                 .verify(dir, &*backend)
@@ -107,12 +111,20 @@ impl StoragePools {
             });
             let backend = same.and_then(|pool| pool.backend.clone().ok());
             let backend = backend.map_or_else(|| self.open_backend(new), Ok);
+            let mount =
+                same.filter(|pool| pool.desired.nfs == new.nfs).and_then(|it| it.mount.clone());
+            let mount = mount.or_else(|| NfsMount::of(new));
             let same = same.filter(|pool| pool.desired.token == new.token);
             let checked = same.map(|pool| Arc::clone(&pool.checked)).unwrap_or_default();
-            (new.name.clone(), Arc::new(HostPool { desired: new.clone(), backend, checked }))
+            (new.name.clone(), Arc::new(HostPool { desired: new.clone(), backend, mount, checked }))
         };
-        let old = pools.values().map(|pool| pool.desired.id);
-        old.filter(|id| desired.iter().all(|new| new.id != *id)).for_each(backend::forget);
+        for old in pools.values().filter(|old| desired.iter().all(|new| new.id != old.desired.id)) {
+            backend::forget(old.desired.id);
+            if let Some(mount) = &old.mount {
+                let all = Arc::clone(&self.pools);
+                mount.release(move |dir| all.lock().values().any(|it| it.dir() == Some(dir)));
+            }
+        }
         *pools = desired.iter().map(entry).collect();
         self.mounted.send_if_modified(|mounted| {
             let before = mounted.len();

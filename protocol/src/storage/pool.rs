@@ -142,6 +142,40 @@ impl fmt::Display for PoolBackend {
 #[debug("PoolSecret(..)")]
 pub struct PoolSecret(pub String);
 
+/// The directory in which hosts mount NFS exports. Elsewhere, a mount could hide files of the system.
+pub const NFS_MOUNT_ROOT: &str = "/var/lib/novacron/pools/";
+
+/// An NFS export that the hosts of a shared directory mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NfsExport {
+    /// `SERVER:/PATH`. An IPv6 address is in brackets.
+    pub source: String,
+    /// The default is the newest version 4 that the server has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<NfsVersion>,
+}
+
+/// A version of NFS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(strum::Display, strum::EnumString)]
+pub enum NfsVersion {
+    #[serde(rename = "4.1")]
+    #[strum(serialize = "4.1")]
+    V41,
+    #[serde(rename = "4.2")]
+    #[strum(serialize = "4.2")]
+    V42,
+}
+
+impl NfsExport {
+    fn is_valid(&self) -> bool {
+        self.source.split_once(":/").is_some_and(|(server, path)| {
+            is_host(server) && is_plain(&format!("/{path}"), 160, "/._-+@")
+        })
+    }
+}
+
 /// A pool's spec, as API clients send and read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -160,6 +194,10 @@ pub struct PoolSettings {
     /// Cache mode of the disks whose own is `auto`, from their VM's next start. Cannot be `unsafe`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cache: DiskCache,
+    /// Has the hosts mount this export at the shared directory, which must be `/var/lib/novacron/pools/NAME`.
+    /// A host that is using the export follows a change when it next boots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nfs: Option<NfsExport>,
     /// The Ceph user's key. Write-only; an update that omits it keeps the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -176,6 +214,7 @@ impl PoolSettings {
             projects,
             overcommit_percent: None,
             cache: DiskCache::Auto,
+            nfs: None,
             key: None,
         }
     }
@@ -193,6 +232,9 @@ impl PoolSettings {
             let parts = path.strip_prefix('/').unwrap_or(path).trim_end_matches('/');
             is_plain(path, 256, "/._-+@")
                 && parts.split('/').all(|it| !matches!(it, "" | "." | ".."))
+        };
+        let is_mount_point = |path: &str| {
+            path.strip_prefix(NFS_MOUNT_ROOT).is_some_and(|it| it.parse::<LocalName>().is_ok())
         };
         let are_monitors = |all: &Vec<String>| all.iter().all(|it| is_monitor(it));
         let location = self.backend.to_string();
@@ -224,6 +266,17 @@ impl PoolSettings {
                 monitors.is_none_or(are_monitors),
                 "backend/monitors",
                 "must have entries of the form HOST or HOST:PORT, each of at most 64 bytes",
+            ),
+            (
+                self.nfs.as_ref().is_none_or(NfsExport::is_valid),
+                "nfs/source",
+                "must have the form SERVER:/PATH, with at most 160 letters, digits and `/._-+@` in the path",
+            ),
+            (
+                self.nfs.is_none()
+                    || (self.backend.is_shared() && path.is_some_and(is_mount_point)),
+                "nfs",
+                "needs a shared directory of the form /var/lib/novacron/pools/NAME",
             ),
             (self.key.is_none() || monitors.is_some(), "key", "applies only to Ceph"),
             (
@@ -264,12 +317,14 @@ fn is_dataset(text: &str) -> bool {
 
 fn is_monitor(text: &str) -> bool {
     let with_port = text.rsplit_once(':').filter(|(_, port)| port.parse::<NonZeroU16>().is_ok());
-    let host = with_port.map_or(text, |(host, _)| host);
-    let is_host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+    is_host(with_port.map_or(text, |(host, _)| host)) && is_plain(text, 64, ".-_:[]")
+}
+
+fn is_host(text: &str) -> bool {
+    match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(address) => address.parse::<Ipv6Addr>().is_ok(),
-        None => host.parse::<LocalName>().is_ok(),
-    };
-    is_host && is_plain(text, 64, ".-_:[]")
+        None => text.parse::<LocalName>().is_ok(),
+    }
 }
 
 /// A pool in a host's desired state.
@@ -297,6 +352,8 @@ pub struct DesiredPool {
     /// See [`PoolSettings::cache`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub cache: DiskCache,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nfs: Option<NfsExport>,
 }
 
 impl DesiredPool {
@@ -315,6 +372,7 @@ impl DesiredPool {
             fences,
             removals,
             cache: DiskCache::Auto,
+            nfs: None,
         }
     }
 }
@@ -445,6 +503,25 @@ mod tests {
     fn rbd(monitor: &str) -> PoolBackend {
         let name: LocalName = "x".repeat(63).parse().unwrap();
         PoolBackend::Rbd { monitors: vec![monitor.to_owned(); 7], pool: name.clone(), user: name }
+    }
+
+    #[test]
+    fn export_is_mounted_only_among_the_pools_and_takes_no_options() {
+        let error = |path: &str, source: &str| {
+            let nfs = Some(NfsExport { source: source.to_owned(), version: None });
+            let backend = PoolBackend::SharedDirectory { path: path.to_owned() };
+            PoolSettings { nfs, ..PoolSettings::new(backend) }.first_error().map(|it| it.0)
+        };
+        let path = format!("{NFS_MOUNT_ROOT}nas");
+        for source in ["nas:/vms", "[fd00::1]:/", "10.0.0.1:/a/b"] {
+            assert_eq!(error(&path, source), None);
+        }
+        for source in ["nas", "nas:vms", "-o:/x", "nas:/a b", "nas:/a,suid", "fd00::1:/a"] {
+            assert_eq!(error(&path, source).as_deref(), Some("nfs/source"), "{source}");
+        }
+        for path in ["/etc", NFS_MOUNT_ROOT, &format!("{path}/inner")] {
+            assert_eq!(error(path, "nas:/vms").as_deref(), Some("nfs"), "{path}");
+        }
     }
 
     #[test]

@@ -67,6 +67,22 @@ pub fn stop_machine(verb: &str) -> std::io::Result<()> {
         .map(drop)
 }
 
+/// Returns a command that runs `program` outside this service's mount namespace and sandbox, with its
+/// output and its exit status. systemd ends it after `timeout`.
+pub fn outside_sandbox(program: &str, timeout: Duration) -> Command {
+    if !is_service() {
+        return Command::new(program);
+    }
+    let mut command = Command::new("systemd-run");
+    command
+        .args(["--quiet", "--wait", "--pipe", "--collect", "--no-ask-password"])
+        .arg(format!("--property=RuntimeMaxSec={}", timeout.as_secs()))
+        .args(["--", program])
+        .env("SYSTEMD_IGNORE_CHROOT", "1")
+        .env_remove("NOTIFY_SOCKET");
+    command
+}
+
 /// Runs `query` until it prints the system's state. Taking silence for "running" would leave the
 /// guests to be killed with their host.
 fn reports_stopping(query: &mut Command) -> bool {

@@ -10,7 +10,8 @@ use novacron_api::resource::ResourceManifest;
 use novacron_client::{ApiRequest, Client, JsonResponse};
 use novacron_protocol::storage::drive::{FORMAT_TIMEOUT, FormatDrives, Redundancy};
 use novacron_protocol::storage::pool::{
-    DiskCache, PoolBackend, PoolHealth, PoolSecret, PoolSettings, PoolState,
+    DiskCache, NFS_MOUNT_ROOT, NfsExport, NfsVersion, PoolBackend, PoolHealth, PoolSecret,
+    PoolSettings, PoolState,
 };
 use novacron_protocol::{Labels, LocalName, Name};
 
@@ -32,7 +33,8 @@ pub(crate) enum PoolCommand {
   novacron pool create fast --dir /var/lib/novacron/pools/fast --host-label disk=nvme
   novacron pool create local --lvm-thin novacron/data
   novacron pool create tank --zfs tank/vms
-  novacron pool create nfs --shared /var/lib/novacron/pools/nfs
+  novacron pool create nas --nfs nas.example.com:/vms
+  novacron pool create cephfs --shared /mnt/cephfs/vms
   novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key")]
     Create(Box<CreateArgs>),
     /// Make the storage of an LVM-thin or ZFS pool on one host, from whole drives
@@ -67,6 +69,12 @@ pub(crate) struct CreateArgs {
     /// Use this directory, which all hosts have mounted from the same storage
     #[arg(long, value_name = "DIR", group = "backend")]
     shared: Option<String>,
+    /// Have the hosts mount this NFS export
+    #[arg(long, value_name = "SERVER:/PATH", group = "backend")]
+    nfs: Option<String>,
+    /// Use this version of NFS, and not the server's newest
+    #[arg(long, value_name = "4.1|4.2", conflicts_with_all = ["local_dir", "shared", "lvm_thin", "zfs", "rbd"])]
+    nfs_version: Option<NfsVersion>,
     /// Use this LVM thin pool, which is separate on each host
     #[arg(long, value_name = "VG/POOL", group = "backend", value_parser = parse_lvm_thin)]
     lvm_thin: Option<PoolBackend>,
@@ -193,14 +201,18 @@ pub(crate) fn run(invocation: &Invocation, command: PoolCommand) -> CliResult {
 }
 
 fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
-    let CreateArgs { name, local_dir, shared, lvm_thin, zfs, rbd, settings } = args;
+    let CreateArgs { name, local_dir, shared, nfs, nfs_version, lvm_thin, zfs, rbd, settings } =
+        args;
+    let nfs = nfs.map(|source| NfsExport { source, version: nfs_version });
+    let shared = shared.or(nfs.as_ref().map(|_| format!("{NFS_MOUNT_ROOT}{name}")));
     let rbd = rbd.zip(settings.user.clone());
     let backend = lvm_thin
         .or(zfs.map(|dataset| PoolBackend::Zfs { dataset }))
         .or(rbd.map(|(pool, user)| PoolBackend::Rbd { monitors: Vec::new(), pool, user }))
         .or(shared.map(|path| PoolBackend::SharedDirectory { path }))
         .unwrap_or(PoolBackend::LocalDirectory { path: local_dir.unwrap_or_default() });
-    let manifest = ResourceManifest::new(name.clone(), settings.apply(PoolSettings::new(backend))?);
+    let spec = settings.apply(PoolSettings { nfs, ..PoolSettings::new(backend) })?;
+    let manifest = ResourceManifest::new(name.clone(), spec);
     let client = invocation.client()?;
     let pool = await_check(client, client.post("/pools", &manifest)?)?;
     let StoragePoolView { hosts, hosts_ready, problems, .. } = &pool.view;
@@ -331,6 +343,9 @@ fn show(invocation: &Invocation, pool: &StoragePoolView) -> String {
         .push("cache", Cell::new(<&str>::from(spec.cache)))
         .push("allocated", Cell::new(pool.allocated))
         .push("capacity", Cell::new(pool.capacity));
+    if let Some(export) = &spec.nfs {
+        fields.push("NFS export", Cell::new(&export.source));
+    }
     if spec.backend.is_shared() {
         fields
             .push("free", Cell::or_dash(pool.free))

@@ -126,6 +126,7 @@ impl Transaction<'_> {
             let settings = PoolSettings {
                 host_labels: pool.host_labels.clone(),
                 cache: pool.cache,
+                nfs: pool.nfs.clone(),
                 // Hosts do not know the pool's projects. Existing disks stay usable regardless.
                 projects: vec![default_project()],
                 ..PoolSettings::new(pool.backend.clone())

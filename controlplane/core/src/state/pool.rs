@@ -255,6 +255,7 @@ impl State {
             DesiredPool {
                 host_labels: settings.host_labels.clone(),
                 cache: settings.cache,
+                nfs: settings.nfs.clone(),
                 sealed: pool.spec.key.clone(),
                 token: status.token,
                 is_manager: is_manager(pool),

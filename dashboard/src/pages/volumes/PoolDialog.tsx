@@ -47,7 +47,10 @@ function BackendFields({ value, onChange, exists }: BackendProps) {
       </>
     );
   if (value.kind !== "rbd") {
-    const hint = "Mount the storage there on each host first";
+    const hint =
+      value.kind === "shared-directory"
+        ? "Mount the storage there on each host first, or use /var/lib/novacron/pools/NAME with an export"
+        : "Mount the storage there on each host first";
     return <TextField label="Path" hint={hint} {...bind("path", value.path)} />;
   }
   return (
@@ -80,7 +83,7 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
       : unwrap(api.POST("/api/v1/pools", { body }));
   function setKind(kind: string) {
     const backend = blank(kind as Backend["kind"]);
-    setSpec({ ...spec, backend, key: null, overcommit_percent: null });
+    setSpec({ ...spec, backend, nfs: null, key: null, overcommit_percent: null });
   }
   return (
     <FormDialog
@@ -98,6 +101,25 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
         onChange={setKind}
       />
       <BackendFields {...bind("backend")} exists={Boolean(old)} />
+      {spec.backend.kind === "shared-directory" && (
+        <TextField
+          label="NFS export"
+          name="/spec/nfs/source"
+          hint="Optional, such as nas:/vms; the hosts mount it"
+          value={spec.nfs?.source ?? ""}
+          onChange={(source) => setSpec({ ...spec, nfs: source ? { ...spec.nfs, source } : null })}
+        />
+      )}
+      {spec.nfs && (
+        <SelectField
+          label="NFS version"
+          options={[{ value: "", label: "The server's newest" }, "4.1", "4.2"]}
+          value={spec.nfs.version ?? ""}
+          onChange={(version) =>
+            spec.nfs && setSpec({ ...spec, nfs: { ...spec.nfs, version: version || null } })
+          }
+        />
+      )}
       {spec.backend.kind === "rbd" && (
         <TextField
           label="Ceph key"
