@@ -240,6 +240,14 @@ pub const DNS_SERVERS_MAX: usize = 3;
 pub const MTU_MIN: u16 = 1_280;
 /// Maximum MTU of a network in bytes.
 pub const MTU_MAX: u16 = 9_216;
+/// Maximum number of bonds, VLANs and bridges in a host's spec.
+pub const HOST_INTERFACES_MAX: usize = 16;
+/// Maximum number of interfaces that a host reports.
+pub const OBSERVED_LINKS_MAX: usize = 48;
+/// Maximum number of NICs in a bond.
+pub const BOND_PORTS_MAX: usize = 8;
+/// Maximum number of addresses of a host's interface.
+pub const INTERFACE_ADDRESSES_MAX: usize = 4;
 /// Highest VXLAN network identifier.
 pub const VNI_MAX: u32 = (1 << 24) - 1;
 /// Maximum length in bytes of the reason why a host cannot set up a network.

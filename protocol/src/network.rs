@@ -3,6 +3,7 @@
 pub mod address;
 mod desired;
 pub mod hostname;
+pub mod interface;
 pub mod mac;
 pub mod security;
 mod spec;

@@ -10,6 +10,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::tagged::is_default;
+use crate::network::Cidr;
 use crate::power::UpsSettings;
 use crate::scheduling::rebalance::DailyWindow;
 use crate::storage::encryption::SiteEncryption;
@@ -43,6 +44,12 @@ pub struct SiteSpec {
     pub ups: Option<UpsSettings>,
     #[serde(skip_serializing_if = "is_default")]
     pub encryption: SiteEncryption,
+    /// The subnet for migrations between those of the site's hosts that have an address in it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub migration_network: Option<Cidr>,
+    /// The subnet for replication between those of the site's hosts that have an address in it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication_network: Option<Cidr>,
 }
 
 /// How long a site waits before it fails over.
@@ -68,6 +75,8 @@ impl Default for SiteSpec {
             failover: FailoverTimers::default(),
             ups: None,
             encryption: SiteEncryption::Off,
+            migration_network: None,
+            replication_network: None,
         }
     }
 }

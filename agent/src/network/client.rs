@@ -1,23 +1,25 @@
 //! The agent's side of the network service: sends it the desired configuration, confirms its
 //! trials, and tells whether a VM's networks are ready.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use novacron_protocol::VmId;
 use novacron_protocol::network::{DesiredNetwork, NetworkHealth, NetworkReport};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallRequest;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVersion};
-use novacron_transport::{Links, Session};
+use novacron_protocol::{MemberId, VmId};
+use novacron_transport::Links;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::config::NetworkConfig;
-use super::reconciler::{ServiceStatus, TRIAL_TIMEOUT, shortened};
+use super::reconciler::{INTERFACE_TRIAL_TIMEOUT, ServiceStatus, TRIAL_TIMEOUT, shortened};
 use super::service::{self, ServiceRequest};
 use crate::hypervisor::{HypervisorError, HypervisorResult};
 use crate::watched;
@@ -101,6 +103,7 @@ impl NetworkClient {
             has_default_bridge,
             wireguard_key: status.as_ref().ok().and_then(|it| it.wireguard_key),
             networks: networks.collect(),
+            interfaces: status.as_ref().ok().and_then(|it| it.interfaces.clone().map(Box::new)),
         }))
     }
 
@@ -176,10 +179,13 @@ async fn run(
                 service::call(&socket, &request).await
             };
             let needs_trial = status.as_ref().is_ok_and(|status| status.needs_trial);
+            let is_for_interfaces = status.as_ref().is_ok_and(|it| it.is_for_interfaces);
             let status = status
                 .map_err(|error| format!("the service novacron-network is unreachable: {error}"));
             watched::publish(&applied_tx, Some(AppliedConfig { version, status }));
-            if needs_trial && matches!(Box::pin(run_trial(&socket, &links)).await, Ok(true)) {
+            if needs_trial
+                && matches!(Box::pin(run_trial(&socket, &links, is_for_interfaces)).await, Ok(true))
+            {
                 continue;
             }
         }
@@ -191,27 +197,46 @@ async fn run(
 
 /// Has the service try one change, and confirms it if every member that responded before still
 /// does. Returns false, without a trial, if no member responds.
-async fn run_trial(socket: &Path, links: &Links) -> io::Result<bool> {
-    let before = responsive(links.sessions().into_iter().map(|(_, it)| it).collect()).await;
-    let count = before.len();
-    if count == 0 {
+async fn run_trial(socket: &Path, links: &Links, is_for_interfaces: bool) -> io::Result<bool> {
+    let before = responsive(links).await;
+    // A member on this host answers whatever becomes of the NICs.
+    let is_elsewhere =
+        |it: &MemberId| links.session(*it).is_some_and(|it| !is_local(it.remote_addr()));
+    let are_all_here = links.members().len() == 1
+        || links.addresses().iter().all(|it| it.literal().is_some_and(is_local));
+    if before.is_empty() || (is_for_interfaces && !are_all_here && !before.iter().any(is_elsewhere))
+    {
         return Ok(false);
     }
-    service::call(socket, &ServiceRequest::BeginTrial).await?;
-    if responsive(before).await.len() == count {
-        service::call(socket, &ServiceRequest::Confirm).await?;
+    let status = service::call(socket, &ServiceRequest::BeginTrial).await?;
+    if status.is_for_interfaces && !is_for_interfaces && !status.needs_trial {
+        // The interfaces became due meanwhile. Their trial expires, and is repeated.
+        return Ok(false);
     }
+    let deadline = Instant::now() + INTERFACE_TRIAL_TIMEOUT;
+    while !responsive(links).await.is_superset(&before) {
+        // A NIC takes a while to get its link back, and sessions may end meanwhile.
+        if !is_for_interfaces || Instant::now() >= deadline {
+            return Ok(true);
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
+    service::call(socket, &ServiceRequest::Confirm).await?;
     Ok(true)
 }
 
-/// Returns the sessions on which a round trip succeeds.
-async fn responsive(sessions: Vec<Session>) -> Vec<Session> {
-    let probes = sessions.into_iter().map(|session| async move {
+fn is_local(address: SocketAddr) -> bool {
+    UdpSocket::bind((address.ip().to_canonical(), 0)).is_ok()
+}
+
+/// Returns the members with which a round trip succeeds.
+async fn responsive(links: &Links) -> BTreeSet<MemberId> {
+    let probes = links.sessions().into_iter().map(|(member, session)| async move {
         // Any member answers this request from its own state.
         let request = CallRequest::ExistingVms { vms: Vec::new() };
         let call = timeout(TRIAL_TIMEOUT, session.call(TrafficClass::Command, &request));
         let is_answered = matches!(call.await, Ok(Ok(_)));
-        is_answered.then_some(session)
+        is_answered.then_some(member)
     });
     join_all(probes).await.into_iter().flatten().collect()
 }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use novacron_protocol::network::interface::HostInterface;
 use novacron_protocol::network::security::DesiredFirewall;
 use novacron_protocol::network::{DesiredNetwork, NetworkPort};
 use novacron_protocol::vm::TargetState;
@@ -19,6 +20,12 @@ pub struct NetworkConfig {
     /// See [`DesiredSet::revoked_hosts`].
     #[serde(default)]
     pub revoked_hosts: Vec<Name>,
+    /// See [`DesiredSet::interfaces`].
+    #[serde(default)]
+    pub interfaces: Option<Vec<HostInterface>>,
+    /// Whether VMs would be stopped if the host lost its network for a few seconds.
+    #[serde(default)]
+    pub needs_lease: bool,
 }
 
 /// A port of a VM on this host.
@@ -36,11 +43,17 @@ impl NetworkConfig {
     pub fn of(set: &DesiredSet) -> Self {
         let vms = set.vms.iter().filter(|vm| vm.target != TargetState::Absent);
         let ports = vms.flat_map(|vm| vm.ports.iter().map(|port| LocalPort::new(vm, port)));
+        let is_leased = |vm: &DesiredVm| {
+            vm.spec.needs_lease()
+                && !matches!(vm.target, TargetState::Stopped | TargetState::Absent)
+        };
         Self {
             networks: set.networks.clone(),
             ports: ports.collect(),
             firewall: set.firewall.clone(),
             revoked_hosts: set.revoked_hosts.clone(),
+            interfaces: set.interfaces.clone(),
+            needs_lease: !set.disarmed && set.vms.iter().any(is_leased),
         }
     }
 

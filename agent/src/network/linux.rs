@@ -2,6 +2,7 @@
 
 mod checks;
 mod dnsmasq;
+mod interfaces;
 mod iproute;
 mod links;
 mod nat;
@@ -10,14 +11,16 @@ mod wireguard;
 
 use std::path::Path;
 
+use novacron_protocol::network::interface::HostInterface;
 use novacron_protocol::network::wireguard::WireGuardKey;
 use novacron_protocol::network::{DesiredForward, DesiredNetwork};
 
-use super::backend::{NetworkBackend, NetworkFault, NetworkFaults};
+use super::backend::{InterfaceSurvey, NetworkBackend, NetworkFault, NetworkFaults};
 use super::command::NetworkError;
 use super::config::{LocalPort, NetworkConfig, bridge_name};
 use super::firewall::{Firewall, FirewallError, GuestPort};
 use dnsmasq::DhcpServers;
+pub(super) use interfaces::existing_interfaces;
 use iproute::KernelState;
 use wireguard::Tunnels;
 
@@ -31,6 +34,8 @@ pub struct LinuxBackend {
     udp_forwards: Vec<DesiredForward>,
     /// The input and result of the last complete [`Self::set_up`].
     applied: Option<(Vec<DesiredNetwork>, Vec<LocalPort>, NetworkFaults)>,
+    /// The interfaces of the last [`Self::set_up`], and its result for them.
+    interfaces: (Option<Vec<HostInterface>>, InterfaceSurvey),
 }
 
 impl LinuxBackend {
@@ -42,6 +47,7 @@ impl LinuxBackend {
             tunnels: Tunnels::new(dir),
             udp_forwards: Vec::new(),
             applied: None,
+            interfaces: Default::default(),
         }
     }
 
@@ -79,6 +85,8 @@ impl LinuxBackend {
         filtered: Result<(), NetworkError>,
     ) -> Result<NetworkFaults, NetworkError> {
         let mut kernel = KernelState::read()?;
+        let wanted = config.interfaces.as_deref().unwrap_or_default();
+        self.interfaces = (config.interfaces.clone(), interfaces::set_up(&mut kernel, wanted));
         if links::remove_stale(&kernel, config)? {
             kernel = KernelState::read()?;
         }
@@ -129,6 +137,14 @@ impl NetworkBackend for LinuxBackend {
         checks::check(&KernelState::read()?, network)
     }
 
+    fn check_interfaces(&self, interfaces: &[HostInterface]) -> Result<(), NetworkError> {
+        interfaces::check(&KernelState::read()?, interfaces)
+    }
+
+    fn interfaces(&self) -> InterfaceSurvey {
+        self.interfaces.1.clone()
+    }
+
     fn wireguard_key(&self) -> Option<WireGuardKey> {
         self.tunnels.public_key()
     }
@@ -137,7 +153,10 @@ impl NetworkBackend for LinuxBackend {
         let filtered = self.filter(config);
         match &self.applied {
             Some((networks, ports, faults))
-                if filtered.is_ok() && *networks == config.networks && *ports == config.ports =>
+                if filtered.is_ok()
+                    && *networks == config.networks
+                    && *ports == config.ports
+                    && self.interfaces.0 == config.interfaces =>
             {
                 faults.clone()
             }

@@ -2,7 +2,8 @@
 //!
 //! Ports, peers, forwards and firewall rules take effect at once. A new network or a change of its
 //! link settings can affect the host's own traffic, so it is first applied as a trial, one network
-//! at a time. Unless the agent confirms that it still reaches the control plane, the previous
+//! at a time, as is a change of the host's bonds, VLANs and bridges.
+//! Unless the agent confirms that it still reaches the control plane, the previous
 //! settings return. Trials are not saved, so a restart also rolls them back.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,21 +11,28 @@ use std::time::Duration;
 
 use novacron_protocol::ObjectId;
 use novacron_protocol::limits::NETWORK_ERROR_LEN_MAX;
+use novacron_protocol::network::interface::{HostInterface, InterfaceReport};
 use novacron_protocol::network::wireguard::WireGuardKey;
 use novacron_protocol::network::{DesiredNetwork, DesiredSubnet, NetworkHealth, NetworkLink};
 use serde::{Deserialize, Serialize};
 
-use super::backend::{NetworkBackend, NetworkFault, NetworkFaults};
+use super::backend::{InterfaceSurvey, NetworkBackend, NetworkFault, NetworkFaults};
 use super::config::NetworkConfig;
 
 /// Time in which a trial must be confirmed. It is short enough for the host to keep its lease.
 pub const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
-const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
+/// The same for the host's interfaces, whose NICs and switch ports may have to negotiate again.
+pub const INTERFACE_TRIAL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 /// First and longest delay before a failed trial is repeated. The cause may have been an unrelated
 /// outage.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(86_400));
 const ROLLED_BACK: &str = "the change was rolled back, because the host could not reach the \
     control plane after it; check the uplink and the subnets";
+const INTERFACES_ROLLED_BACK: &str = "the change was rolled back, because the host could not reach \
+    the control plane after it; check the ports, the cables and the switch";
+const LEASE_AT_RISK: &str = "the change could interrupt the network and so stop the host's HA VMs; \
+    it follows once the host is drained, or after `novacron ha disarm`";
 
 /// The state of the host's networks, as the service reports it to the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +48,11 @@ pub struct ServiceStatus {
     pub needs_trial: bool,
     #[serde(default)]
     pub wireguard_key: Option<WireGuardKey>,
+    #[serde(default)]
+    pub interfaces: Option<InterfaceReport>,
+    /// Whether the current trial, or else the next one, is for the host's interfaces.
+    #[serde(default)]
+    pub is_for_interfaces: bool,
 }
 
 impl ServiceStatus {
@@ -68,7 +81,9 @@ pub struct NetworkReconciler<B> {
     desired: NetworkConfig,
     confirmed: BTreeMap<ObjectId, LinkSettings>,
     trial: Option<Trial>,
-    rejected: BTreeMap<ObjectId, RejectedChange>,
+    rejected: BTreeMap<ObjectId, RejectedChange<LinkSettings>>,
+    confirmed_interfaces: Vec<HostInterface>,
+    rejected_interfaces: Option<RejectedChange<Vec<HostInterface>>>,
     faults: NetworkFaults,
     next_repair: Duration,
 }
@@ -84,14 +99,19 @@ struct LinkSettings {
 
 #[derive(Debug)]
 struct Trial {
-    network: ObjectId,
-    settings: LinkSettings,
+    change: TrialChange,
     deadline: Duration,
 }
 
+#[derive(Debug, Clone)]
+enum TrialChange {
+    Network(ObjectId, LinkSettings),
+    Interfaces(Vec<HostInterface>),
+}
+
 #[derive(Debug)]
-struct RejectedChange {
-    settings: LinkSettings,
+struct RejectedChange<T> {
+    settings: T,
     reason: String,
     delay: Duration,
     retry_at: Duration,
@@ -111,6 +131,8 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
             faults: backend.apply(&saved),
             backend,
             confirmed: saved.networks.iter().map(|it| (it.id, LinkSettings::of(it))).collect(),
+            confirmed_interfaces: saved.interfaces.clone().unwrap_or_default(),
+            rejected_interfaces: None,
             desired: saved,
             trial: None,
             rejected: BTreeMap::new(),
@@ -139,7 +161,11 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
             config.networks.iter().map(|it| (it.id, LinkSettings::of(it))).collect();
         self.confirmed.retain(|id, _| settings.contains_key(id));
         self.rejected.retain(|id, change| settings.get(id) == Some(&change.settings));
-        self.trial.take_if(|trial| settings.get(&trial.network) != Some(&trial.settings));
+        self.rejected_interfaces.take_if(|it| config.interfaces.as_ref() != Some(&it.settings));
+        self.trial.take_if(|trial| match &trial.change {
+            TrialChange::Network(id, tried) => settings.get(id) != Some(tried),
+            TrialChange::Interfaces(tried) => config.interfaces.as_ref() != Some(tried),
+        });
         self.desired = config;
         self.apply();
     }
@@ -148,33 +174,69 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
     /// a slow host still has [`TRIAL_TIMEOUT`] to confirm.
     pub fn begin_trial(&mut self, clock: impl Fn() -> Duration) {
         let now = clock();
-        let Some(network) = self.next_change(now) else { return };
-        let (id, settings) = (network.id, LinkSettings::of(network));
-        if let Err(error) = self.backend.check(network) {
-            return self.reject(now, id, settings, error.to_string(), REPAIR_INTERVAL);
+        let Some(change) = self.next_change(now) else { return };
+        if let Err(reason) = self.check(&change) {
+            return self.reject(now, change, reason, REPAIR_INTERVAL);
         }
-        self.trial = Some(Trial { network: id, settings, deadline: now });
+        self.trial = Some(Trial { change: change.clone(), deadline: now });
         self.apply();
-        if let Some(NetworkFault::Unusable(reason)) = self.faults.get(&id).cloned() {
-            // Only a trial that cuts the host off needs a growing delay.
-            self.rejected.remove(&id);
-            self.roll_back(now, reason);
-        } else if let Some(trial) = &mut self.trial {
-            trial.deadline = clock() + TRIAL_TIMEOUT;
+        let (error, timeout) = match &change {
+            TrialChange::Network(id, _) => match self.faults.get(id) {
+                Some(NetworkFault::Unusable(reason)) => {
+                    // Only a trial that cuts the host off needs a growing delay.
+                    self.rejected.remove(id);
+                    (Some(reason.clone()), TRIAL_TIMEOUT)
+                }
+                _ => (None, TRIAL_TIMEOUT),
+            },
+            TrialChange::Interfaces(_) => {
+                (self.backend.interfaces().error, INTERFACE_TRIAL_TIMEOUT)
+            }
+        };
+        match error {
+            Some(reason) => self.roll_back(now, reason),
+            None => self.trial = Some(Trial { change, deadline: clock() + timeout }),
         }
+    }
+
+    fn check(&self, change: &TrialChange) -> Result<(), String> {
+        let checked = match change {
+            TrialChange::Network(id, _) => self
+                .desired
+                .networks
+                .iter()
+                .filter(|it| it.id == *id)
+                .try_for_each(|it| self.backend.check(it)),
+            TrialChange::Interfaces(_) if self.desired.needs_lease => {
+                return Err(LEASE_AT_RISK.to_owned());
+            }
+            TrialChange::Interfaces(interfaces) => self.backend.check_interfaces(interfaces),
+        };
+        checked.map_err(|error| error.to_string())
     }
 
     /// Keeps the change that is on trial, if any.
     pub fn confirm(&mut self) {
-        if let Some(Trial { network, settings, .. }) = self.trial.take() {
-            self.rejected.remove(&network);
-            self.confirmed.insert(network, settings);
+        match self.trial.take().map(|it| it.change) {
+            Some(TrialChange::Network(network, settings)) => {
+                self.rejected.remove(&network);
+                self.confirmed.insert(network, settings);
+            }
+            Some(TrialChange::Interfaces(interfaces)) => {
+                (self.confirmed_interfaces, self.rejected_interfaces) = (interfaces, None);
+            }
+            None => {}
         }
     }
 
     /// Undoes the change that is on trial, if any.
     pub fn abort_trial(&mut self, now: Duration) {
-        self.roll_back(now, ROLLED_BACK.to_owned());
+        let reason = if self.is_trying_interfaces() { INTERFACES_ROLLED_BACK } else { ROLLED_BACK };
+        self.roll_back(now, reason.to_owned());
+    }
+
+    fn is_trying_interfaces(&self) -> bool {
+        matches!(self.trial, Some(Trial { change: TrialChange::Interfaces(_), .. }))
     }
 
     /// Returns when to call [`Self::handle_timeout`].
@@ -197,7 +259,14 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
     pub fn status(&self, now: Duration) -> ServiceStatus {
         let needs_trial = self.next_change(now).is_some();
         let wireguard_key = self.backend.wireguard_key();
-        let mut status = ServiceStatus { needs_trial, wireguard_key, ..ServiceStatus::default() };
+        let mut status = ServiceStatus {
+            needs_trial,
+            wireguard_key,
+            interfaces: Some(self.interface_report()),
+            is_for_interfaces: self.is_trying_interfaces()
+                || matches!(self.next_change(now), Some(TrialChange::Interfaces(_))),
+            ..ServiceStatus::default()
+        };
         for network in &self.desired.networks {
             let fault = self.faults.get(&network.id);
             // VMs can use the previous uplink and size of a subnet, but their ports assume the rest.
@@ -235,9 +304,16 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
     }
 
     fn config_with(&self, trial: Option<&Trial>) -> NetworkConfig {
-        let mut config = self.desired.clone();
+        let (mut config, change) = (self.desired.clone(), trial.map(|it| &it.change));
+        config.interfaces = match change {
+            Some(TrialChange::Interfaces(tried)) => Some(tried.clone()),
+            _ => Some(self.confirmed_interfaces.clone()).filter(|it| !it.is_empty()),
+        };
         config.networks.retain_mut(|network| {
-            let tried = trial.filter(|it| it.network == network.id).map(|it| &it.settings);
+            let tried = match change {
+                Some(TrialChange::Network(id, settings)) if *id == network.id => Some(settings),
+                _ => None,
+            };
             let Some(settings) = tried.or(self.confirmed.get(&network.id)) else { return false };
             let LinkSettings { link, mtu, subnets, dhcp } = settings.clone();
             (network.link, network.mtu, network.subnets, network.dhcp) = (link, mtu, subnets, dhcp);
@@ -252,37 +328,65 @@ impl<B: NetworkBackend> NetworkReconciler<B> {
         self.faults = self.backend.apply(&self.config_with(self.trial.as_ref()));
     }
 
-    fn next_change(&self, now: Duration) -> Option<&DesiredNetwork> {
-        self.desired.networks.iter().find(|network| {
-            self.trial.is_none()
-                && self.confirmed.get(&network.id) != Some(&LinkSettings::of(network))
+    /// Interfaces come first, because a network may need them.
+    fn next_change(&self, now: Duration) -> Option<TrialChange> {
+        let interfaces = self.desired.interfaces.as_ref().filter(|it| {
+            **it != self.confirmed_interfaces
+                && self.rejected_interfaces.as_ref().is_none_or(|change| change.retry_at <= now)
+        });
+        let network = self.desired.networks.iter().find(|network| {
+            self.confirmed.get(&network.id) != Some(&LinkSettings::of(network))
                 && self.rejected.get(&network.id).is_none_or(|change| change.retry_at <= now)
-        })
+        });
+        (interfaces.cloned().map(TrialChange::Interfaces))
+            .or(network.map(|it| TrialChange::Network(it.id, LinkSettings::of(it))))
+            .filter(|_| self.trial.is_none())
     }
 
     fn roll_back(&mut self, now: Duration, reason: String) {
-        let Some(Trial { network, settings, .. }) = self.trial.take() else { return };
+        let Some(Trial { change, .. }) = self.trial.take() else { return };
         self.apply();
-        let doubled = self.rejected.get(&network).map_or(Duration::ZERO, |it| it.delay * 2);
-        self.reject(now, network, settings, reason, doubled.clamp(RETRY_DELAYS.0, RETRY_DELAYS.1));
+        let delay = match &change {
+            TrialChange::Network(id, _) => self.rejected.get(id).map(|it| it.delay),
+            TrialChange::Interfaces(_) => self.rejected_interfaces.as_ref().map(|it| it.delay),
+        };
+        let doubled = delay.unwrap_or_default() * 2;
+        self.reject(now, change, reason, doubled.clamp(RETRY_DELAYS.0, RETRY_DELAYS.1));
     }
 
-    fn reject(
-        &mut self,
-        now: Duration,
-        network: ObjectId,
-        settings: LinkSettings,
-        reason: String,
-        delay: Duration,
-    ) {
-        let change = RejectedChange { settings, reason, delay, retry_at: now + delay };
-        self.rejected.insert(network, change);
+    fn reject(&mut self, now: Duration, change: TrialChange, reason: String, delay: Duration) {
+        let retry_at = now + delay;
+        match change {
+            TrialChange::Network(id, settings) => {
+                self.rejected.insert(id, RejectedChange { settings, reason, delay, retry_at });
+            }
+            TrialChange::Interfaces(settings) => {
+                self.rejected_interfaces =
+                    Some(RejectedChange { settings, reason, delay, retry_at });
+            }
+        }
+    }
+
+    fn interface_report(&self) -> InterfaceReport {
+        let InterfaceSurvey { links, error, fault } = self.backend.interfaces();
+        let rejected = self.rejected_interfaces.as_ref();
+        InterfaceReport {
+            links,
+            applied: self.confirmed_interfaces.clone(),
+            fault: error
+                .or(fault)
+                .filter(|_| !self.is_trying_interfaces())
+                .as_deref()
+                .map(shortened),
+            rejected: rejected.map(|it| (it.settings.clone(), shortened(&it.reason))),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use novacron_protocol::network::NetworkPort;
+    use novacron_protocol::network::interface::InterfaceLink;
     use novacron_protocol::network::wireguard::{DesiredTunnel, TunnelPeer, WireGuardKey};
 
     use super::*;
@@ -290,9 +394,9 @@ mod tests {
     use crate::network::config::LocalPort;
     use crate::testing::vm_id;
 
-    /// Records the VLANs that are set up. VLAN 99 does not fit the host.
+    /// Records the VLANs and interfaces that are set up. VLAN 99 does not fit the host.
     #[derive(Default)]
-    struct RecordingBackend(Vec<NetworkLink>);
+    struct RecordingBackend(Vec<NetworkLink>, Option<Vec<HostInterface>>);
 
     impl NetworkBackend for RecordingBackend {
         fn check(&self, network: &DesiredNetwork) -> Result<(), NetworkError> {
@@ -302,7 +406,16 @@ mod tests {
             }
         }
 
+        fn check_interfaces(&self, _: &[HostInterface]) -> Result<(), NetworkError> {
+            Ok(())
+        }
+
+        fn interfaces(&self) -> InterfaceSurvey {
+            InterfaceSurvey::default()
+        }
+
         fn apply(&mut self, config: &NetworkConfig) -> NetworkFaults {
+            self.1.clone_from(&config.interfaces);
             self.0 = config.networks.iter().map(|it| it.link.clone()).collect();
             NetworkFaults::new()
         }
@@ -388,6 +501,31 @@ mod tests {
     }
 
     #[test]
+    fn interfaces_wait_for_leased_vms_and_outlast_a_restore_that_forgot_them() {
+        let link = InterfaceLink::Bridge { port: None };
+        let name = "br0".parse().unwrap();
+        let interfaces = Some(vec![HostInterface { name, link, mtu: None, addresses: Vec::new() }]);
+        let with = |needs_lease| NetworkConfig {
+            interfaces: interfaces.clone(),
+            needs_lease,
+            ..config(&[])
+        };
+        let mut host = trying(&[], &[]);
+        host.set_desired(with(true));
+        host.begin_trial(|| START);
+        let report = host.interface_report();
+        assert_eq!(report.state(interfaces.as_deref()).1, Some(LEASE_AT_RISK));
+        assert_eq!(host.backend.1, None);
+
+        host.set_desired(with(false));
+        host.begin_trial(|| REPAIR_INTERVAL);
+        assert_eq!((&host.backend.1, host.confirmed_config().interfaces), (&interfaces, None));
+        host.confirm();
+        host.set_desired(config(&[10]));
+        assert_eq!([&host.backend.1, &host.confirmed_config().interfaces], [&interfaces; 2]);
+    }
+
+    #[test]
     fn a_new_network_is_usable_and_saved_only_once_confirmed() {
         let mut host = trying(&[], &[10]);
         assert_eq!(host.backend.0, [vlan(10)]);
@@ -409,7 +547,11 @@ mod tests {
         assert_eq!(host.backend.0, [vlan(10), vlan(20)]);
         let errors = [(id(1), ROLLED_BACK.to_owned())].into();
         let usable = [id(1), id(2)].into();
-        assert_eq!(host.status(now), ServiceStatus { usable, errors, ..ServiceStatus::default() });
+        let interfaces = Some(InterfaceReport::default());
+        assert_eq!(
+            host.status(now),
+            ServiceStatus { usable, errors, interfaces, ..ServiceStatus::default() }
+        );
         assert!(host.status(now + RETRY_DELAYS.0).needs_trial);
     }
 

@@ -19,8 +19,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
 use super::config::NetworkConfig;
-use super::linux::{LinuxBackend, self_test};
-use super::reconciler::{NetworkReconciler, ServiceStatus};
+use super::linux::{LinuxBackend, existing_interfaces, self_test};
+use super::reconciler::{NetworkReconciler, REPAIR_INTERVAL, ServiceStatus};
 use crate::files;
 
 /// The service's directory within the agent's data directory.
@@ -73,11 +73,20 @@ pub async fn run(data_dir: &Path, stop: impl Future<Output = ()>) -> io::Result<
                 tracing::warn!(%network, %error, "cannot set up network");
             }
         }
+        let rejection =
+            |it: &ServiceStatus| Some(it.interfaces.as_ref()?.rejected.as_ref()?.1.clone());
+        if let Some(error) = rejection(&status).filter(|it| Some(it) != rejection(&logged).as_ref())
+        {
+            tracing::warn!(%error, "cannot change the host's interfaces");
+        }
         logged = status;
         systemd::alive();
+        // A trial can last almost as long as the watchdog waits.
+        let wait =
+            reconciler.poll_timeout().saturating_sub(clock::since_boot()).min(REPAIR_INTERVAL);
         let (mut stream, _) = tokio::select! {
             () = &mut stop => break,
-            () = sleep(reconciler.poll_timeout().saturating_sub(clock::since_boot())) => continue,
+            () = sleep(wait) => continue,
             Ok(accepted) = listener.accept() => accepted,
         };
         match within(TRANSFER_TIMEOUT, receive(&mut stream)).await {
@@ -147,7 +156,18 @@ async fn exchange<T: DeserializeOwned>(socket: &Path, request: &ServiceRequest) 
 }
 
 fn load(path: &Path) -> io::Result<NetworkConfig> {
-    let Some(bytes) = files::optional(fs::read(path))? else { return Ok(NetworkConfig::default()) };
+    let Some(bytes) = files::optional(fs::read(path))? else {
+        // The host may reach the control plane only through the interfaces that it has. Saving them at
+        // once keeps those of an interrupted trial from being taken for confirmed ones in this way.
+        let interfaces = Some(existing_interfaces()).filter(|it| !it.is_empty());
+        let config = NetworkConfig { interfaces, ..NetworkConfig::default() };
+        if let Err(error) =
+            novacron_atomic_file::replace(path, &serde_json::to_vec(&config)?, Fsync::Yes)
+        {
+            tracing::error!(%error, "cannot save the network configuration");
+        }
+        return Ok(config);
+    };
     // Starting with an empty configuration would remove the networks of running VMs.
     serde_json::from_slice(&bytes).map_err(|error| {
         let path = path.display();

@@ -4,6 +4,7 @@ mod assign;
 mod devices;
 mod drain;
 mod drives;
+mod interfaces;
 pub(super) mod power;
 mod replace;
 mod revoke;
@@ -182,6 +183,9 @@ pub(crate) enum HostCommand {
     /// Offer a host's USB devices, serial ports, drives and folders to projects
     #[command(subcommand)]
     Device(devices::DeviceCommand),
+    /// List a host's NICs, and make bonds, VLANs and bridges of them
+    #[command(subcommand)]
+    Interface(interfaces::InterfaceCommand),
     /// List a host's libvirt domains that NovaCron does not manage
     Domains {
         /// Name or ID of the host
@@ -273,6 +277,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             report(host, "removed")
         }
         HostCommand::Disks { host } => drives::show(invocation, &path(&host, "disks")?),
+        HostCommand::Interface(command) => interfaces::run(invocation, command),
         HostCommand::Device(command) => devices::run(invocation, command),
         HostCommand::Domains { host } => {
             let found = client.get::<Vec<DomainView>>(&path(&host, "domains")?)?;

@@ -6,6 +6,7 @@ mod uplink;
 use novacron_api::resource::ResourceManifest;
 use novacron_api::site::SiteView;
 use novacron_client::{ApiRequest, JsonResponse};
+use novacron_protocol::network::address::{Cidr, IpParseError};
 use novacron_protocol::power::UpsSettings;
 use novacron_protocol::scheduling::rebalance::DailyWindow;
 use novacron_protocol::site::SiteSpec;
@@ -108,6 +109,19 @@ pub(crate) struct SiteSettings {
     /// Encrypt all VMs; with `strict`, a host boots only with another host or the control plane
     #[arg(long, value_name = "off|on|strict")]
     encryption: Option<SiteEncryption>,
+    /// Migrate between the site's hosts over this subnet
+    #[arg(long, value_name = "CIDR|none", value_parser = parse_subnet)]
+    migration_network: Option<OptionalSubnet>,
+    /// Replicate between the site's hosts over this subnet
+    #[arg(long, value_name = "CIDR|none", value_parser = parse_subnet)]
+    replication_network: Option<OptionalSubnet>,
+}
+
+/// An alias, so that clap takes it for one value.
+type OptionalSubnet = Option<Cidr>;
+
+fn parse_subnet(text: &str) -> Result<OptionalSubnet, IpParseError> {
+    (text != "none").then(|| text.parse()).transpose()
 }
 
 impl SiteSettings {
@@ -123,6 +137,8 @@ impl SiteSettings {
         spec.description = self.description.unwrap_or(spec.description.clone());
         spec.time_zone = self.time_zone.unwrap_or(spec.time_zone.clone());
         spec.encryption = self.encryption.unwrap_or(spec.encryption);
+        spec.migration_network = self.migration_network.unwrap_or(spec.migration_network);
+        spec.replication_network = self.replication_network.unwrap_or(spec.replication_network);
         spec.metered = self.metered.unwrap_or(spec.metered);
         spec.link_caps = self.link_caps.or(spec.link_caps.take());
         spec.failover.lease = self.lease.unwrap_or(spec.failover.lease);
@@ -242,6 +258,12 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
         .push("startup grace", Cell::new(spec.failover.startup_grace));
     if spec.metered {
         fields.push("uplink", Cell::new("metered"));
+    }
+    if let Some(subnet) = spec.migration_network {
+        fields.push("migration network", Cell::new(subnet));
+    }
+    if let Some(subnet) = spec.replication_network {
+        fields.push("replication network", Cell::new(subnet));
     }
     if spec.encryption != SiteEncryption::Off {
         fields.push("encryption", Cell::new(spec.encryption));

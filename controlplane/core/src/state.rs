@@ -535,6 +535,7 @@ impl State {
             schedules: self.desired_schedules(host.meta.id),
             networks: self.desired_networks(host),
             revoked_hosts: self.revoked_hosts_for(host.meta.id),
+            interfaces: host.spec.interfaces.clone(),
             firewall: self.desired_firewall(host.meta.id),
             backups: self.desired_backups(host.meta.id),
             repositories: self

@@ -1,6 +1,7 @@
 //! Hypervisor hosts.
 
 use novacron_protocol::host::{Connectivity, HostCpu, HostNetworks, HostPlatform, ResourceAmounts};
+use novacron_protocol::network::interface::{HostInterface, InterfacesState, ObservedLink};
 use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::dedicated::DedicatedPoolView;
@@ -37,6 +38,22 @@ pub struct HostSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 64)]
     pub devices: Option<Vec<NamedDevice>>,
+    /// The bonds, VLANs and bridges that the host makes. Unchanged if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 16)]
+    pub interfaces: Option<Vec<HostInterface>>,
+}
+
+/// The network interfaces of a host, as it last reported them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct InterfacesView {
+    pub state: InterfacesState,
+    /// The cause, if they are `degraded` or `failed`.
+    pub reason: Option<String>,
+    /// The interfaces that NovaCron has made. They differ from the spec while a change is not in effect.
+    pub applied: Vec<HostInterface>,
+    /// Up to 48 NICs, bonds, VLANs and bridges, including those of the operating system.
+    pub links: Vec<ObservedLink>,
 }
 
 /// Request body of `POST /hosts/{host}/rename`.
@@ -171,6 +188,9 @@ pub struct HostView {
     /// The USB devices that are plugged in, without hubs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub usb_devices: Vec<UsbDevice>,
+    /// Absent unless the host's network service runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interfaces: Option<InterfacesView>,
     /// The host's bridges and libvirt networks; `null` if the agent cannot list them.
     pub networks: Option<HostNetworks>,
     /// The host's physical CPUs; `null` until the agent first connects.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::Cidr;
 use super::hostname::GuestHostname;
+use super::interface::InterfaceReport;
 use super::mac::MacAddress;
 use super::spec::{ForwardProtocol, NetworkLink};
 use super::wireguard::{DesiredTunnel, WireGuardKey};
@@ -122,6 +123,9 @@ pub struct NetworkReport {
     pub wireguard_key: Option<WireGuardKey>,
     /// The networks that the host has tried to set up.
     pub networks: BTreeMap<ObjectId, NetworkHealth>,
+    /// `None` until the network service has answered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interfaces: Option<Box<InterfaceReport>>,
 }
 
 /// The result of setting up a network on a host.

@@ -12,10 +12,11 @@ use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
     CAP_MIN, COMMAND_BYTES_MAX, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX,
     DISKS_MAX, DRIVE_FAULT_LEN_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX,
-    NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, PCI_FUNCTIONS_MAX,
-    PLATFORM_NAMES_MAX, POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
-    REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, TRASH_LISTING_BYTES_MAX,
-    USB_PER_HOST_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, OBSERVED_LINKS_MAX,
+    PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX, POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX,
+    REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX,
+    TRASH_LISTING_BYTES_MAX, USB_PER_HOST_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX,
+    VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
@@ -170,6 +171,14 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
 
 fn check_managed_networks(report: &NetworkReport) -> Result<(), FromAgentError> {
     check_count("managed networks", report.networks.len(), MANAGED_NETWORKS_MAX)?;
+    if let Some(interfaces) = &report.interfaces {
+        check_count("interfaces", interfaces.links.len(), OBSERVED_LINKS_MAX)?;
+        check_count(
+            "bytes about interfaces",
+            crate::encoding::tagged::encoded_len(interfaces),
+            32 << 10,
+        )?;
+    }
     report.networks.values().try_for_each(|health| match health {
         NetworkHealth::Ready => Ok(()),
         NetworkHealth::Failed(it) | NetworkHealth::ForwardFailed(it) => {

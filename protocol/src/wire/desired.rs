@@ -14,6 +14,7 @@ use crate::federation::migration::DesiredMove;
 use crate::federation::recovery::OwnershipClaim;
 use crate::identity::pki::TrustBundle;
 use crate::migration::{MigrationOutcome, MigrationRole};
+use crate::network::interface::HostInterface;
 use crate::network::security::DesiredFirewall;
 use crate::network::{DesiredNetwork, NetworkPort};
 use crate::schedule::DesiredSchedule;
@@ -183,6 +184,10 @@ pub struct DesiredSet {
     /// The managed networks of this host, sorted by id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<DesiredNetwork>,
+    /// The host's bonds, VLANs and bridges. With `None`, it keeps those that it has, of which a
+    /// restored control plane may not know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interfaces: Option<Vec<HostInterface>>,
     /// The security groups of this host's VMs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub firewall: DesiredFirewall,

@@ -4,6 +4,7 @@ mod addresses;
 mod connectivity;
 mod forwards;
 mod host_safety;
+mod interfaces;
 mod inventory;
 mod offline;
 mod partition;

@@ -1,5 +1,6 @@
 //! Reads and changes interfaces and routes with iproute2. Field names follow its JSON output.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use novacron_protocol::network::Cidr;
@@ -27,6 +28,9 @@ pub(super) struct Interface {
     pub(super) ifname: String,
     pub(super) ifalias: String,
     pub(super) mtu: u32,
+    /// The MAC address.
+    pub(super) address: String,
+    pub(super) link_type: String,
     pub(super) master: Option<String>,
     /// The parent of a VLAN device.
     pub(super) link: Option<String>,
@@ -36,12 +40,31 @@ pub(super) struct Interface {
     group: String,
 }
 
-#[derive(Debug, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub(super) struct InterfaceAddress {
     pub(super) local: IpAddr,
     pub(super) prefixlen: u8,
     #[serde(default)]
     pub(super) noprefixroute: bool,
+    #[serde(flatten)]
+    pub(super) details: AddressDetails,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct AddressDetails {
+    pub(super) scope: String,
+    /// Whether it has a lifetime, as one from DHCP or a router advertisement does.
+    pub(super) dynamic: bool,
+    pub(super) temporary: bool,
+    pub(super) metric: Option<u32>,
+}
+
+impl PartialEq for InterfaceAddress {
+    fn eq(&self, other: &Self) -> bool {
+        let key = |it: &Self| (it.local, it.prefixlen, it.noprefixroute);
+        key(self) == key(other)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -53,6 +76,18 @@ pub(super) struct Route {
     pub(super) protocol: String,
     /// `None` for the main table.
     pub(super) table: Option<String>,
+    /// `None` for a unicast route.
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    /// The paths of a multipath route, which has no `dev`.
+    pub(super) nexthops: Vec<Route>,
+    metric: Option<u32>,
+    prefsrc: Option<IpAddr>,
+    /// Only IPv6 routes have it.
+    pref: Option<String>,
+    flags: Vec<String>,
+    #[serde(flatten)]
+    others: BTreeMap<String, Value>,
 }
 
 impl KernelState {
@@ -94,6 +129,15 @@ impl Interface {
         self.group == OWNER_ID && self.ifname.starts_with("nc")
     }
 
+    /// Whether it is a bond, VLAN or bridge of the host's spec. To networks, it is one of the host's own.
+    pub(super) fn is_managed(&self) -> bool {
+        self.group == OWNER_ID && !self.is_owned()
+    }
+
+    pub(super) fn has_carrier(&self) -> bool {
+        self.flags.iter().any(|flag| flag == "LOWER_UP")
+    }
+
     pub(super) fn is_up(&self) -> bool {
         self.flags.iter().any(|flag| flag == "UP")
     }
@@ -110,6 +154,31 @@ impl Interface {
 }
 
 impl Route {
+    /// Whether it is a unicast route that the kernel has not made by itself.
+    pub(super) fn is_static(&self) -> bool {
+        self.kind.is_none() && !matches!(&*self.protocol, "kernel" | "ra")
+    }
+
+    /// Returns an option that [`Self::moved_to`] would lose.
+    pub(super) fn immovable_option(&self) -> Option<&str> {
+        self.others.keys().map(String::as_str).find(|it| *it != "scope")
+    }
+
+    /// Returns the arguments of `ip` that change it to lead through `dev`.
+    pub(super) fn moved_to(&self, dev: &str) -> String {
+        let options = [
+            self.gateway.map(|it| format!("via {it}")),
+            self.table.as_ref().map(|it| format!("table {it}")),
+            self.metric.map(|it| format!("metric {it}")),
+            self.prefsrc.map(|it| format!("src {it}")),
+            (!self.protocol.is_empty()).then(|| format!("protocol {}", self.protocol)),
+            self.flags.iter().find(|it| *it == "onlink").cloned(),
+        ];
+        let options = Vec::from_iter(options.into_iter().flatten()).join(" ");
+        let family = if self.pref.is_some() { 6 } else { 4 };
+        format!("-{family} route replace {} dev {dev} {options}", self.dst)
+    }
+
     /// Returns `None` for a default route.
     pub(super) fn destination(&self) -> Option<Cidr> {
         self.dst.parse().ok().or_else(|| self.dst.parse::<IpAddr>().ok().map(Cidr::from))

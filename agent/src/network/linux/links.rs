@@ -80,7 +80,7 @@ pub(super) fn set_up_bridge(
     bring_up(kernel, &name, network.mtu.into(), None)?;
     let missing = |it: &&InterfaceAddress| bridge.is_none_or(|link| !link.addr_info.contains(it));
     let missing: Vec<_> = wanted.iter().filter(missing).collect();
-    for InterfaceAddress { local, prefixlen, noprefixroute } in &missing {
+    for InterfaceAddress { local, prefixlen, noprefixroute, .. } in &missing {
         let dad = if local.is_ipv6() { "nodad" } else { "" };
         let route = if *noprefixroute { "noprefixroute" } else { "" };
         ip(&format!("address replace {local}/{prefixlen} dev {name} {dad} {route}"))?;
@@ -229,7 +229,12 @@ fn rule(verb: &str, source: IpAddr) -> String {
 fn addresses(network: &DesiredNetwork) -> Vec<InterfaceAddress> {
     let mut addresses = Vec::new();
     let mut add = |local, prefixlen, noprefixroute| {
-        addresses.push(InterfaceAddress { local, prefixlen, noprefixroute });
+        addresses.push(InterfaceAddress {
+            local,
+            prefixlen,
+            noprefixroute,
+            details: <_>::default(),
+        });
     };
     for subnet in network.subnets.iter().filter(|_| network.dhcp || network.link.has_nat()) {
         add(subnet.server, subnet.cidr.prefix_len(), !network.link.has_nat());

@@ -128,6 +128,8 @@ pub const SITE: Kind = Kind {
         optional("link_caps", Text),
         defaulted("metered", Bool, "false"),
         defaulted("encryption", Text, r#""off""#),
+        optional("migration_network", Text),
+        optional("replication_network", Text),
         optional("failover", Section(FAILOVER)),
     ],
     immutable: &["/name"],

@@ -5,6 +5,7 @@ mod devices;
 mod drain;
 mod failover;
 mod ha;
+mod interfaces;
 mod power;
 mod resync;
 mod revocation;
@@ -13,6 +14,7 @@ use std::collections::BTreeSet;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::limits::{HOST_PROJECTS_MAX, TAINTS_MAX};
+use novacron_protocol::network::interface::HostInterface;
 use novacron_protocol::scheduling::rules::Taint;
 use novacron_protocol::site::SITE_LABEL;
 use novacron_protocol::storage::encryption::SiteEncryption;
@@ -35,8 +37,8 @@ impl Lifecycle for HostSpec {
         Err(Rejection::unsupported("cannot create a host directly; use a join token"))
     }
 
-    /// Sets a host's cordon, taints, site, labels, projects and devices. The labels come from
-    /// the spec.
+    /// Sets a host's cordon, taints, site, labels, projects, devices and interfaces. The labels
+    /// come from the spec.
     fn update(tx: &mut Transaction<'_>, old: &Host, new: &Manifest<Self>) -> ApplyResult {
         let HostSpec { site, labels, projects, .. } = new.spec.clone();
         let labels = labels.or(old.spec.labels.clone());
@@ -56,6 +58,7 @@ impl Lifecycle for HostSpec {
         }
         tx.check_cordon(old, new.spec.cordon.as_deref())?;
         tx.check_devices(old, &new.spec.devices)?;
+        tx.set_interfaces(old, new.spec.interfaces.as_deref())?;
         tx.set_taints(new.id, &new.spec.taints)?;
         tx.set_devices(old, &new.spec.devices);
         if is_moved || is_relabelled || has_new_projects {
@@ -221,6 +224,13 @@ impl Transaction<'_> {
             }
             self.label(&mut host);
             let is_relabelled = host.meta.labels != before.meta.labels;
+            // The restored backup may predate a change of the host's interfaces, and must not undo it.
+            if let Some(report) = host.interface_report().filter(|_| host.status.needs_resync)
+                && !report.applied.is_empty()
+                && HostInterface::first_error(&report.applied).is_none()
+            {
+                host.spec.interfaces = Some(report.applied.clone());
+            }
             host.status.may_be_reinstalled = false;
             host.status.deleted.retain(|id| inventory.volume(*id).is_some());
             self.put(host);

@@ -80,6 +80,23 @@ pub(super) fn host_keys_unsealed(survey: &Survey<'_>, host: &Host) -> Option<Str
         .then(|| format!("{host} keeps the keys of its encrypted VMs on its own disk"))
 }
 
+pub(super) fn host_interface_fault(_: &Survey<'_>, host: &Host) -> Option<String> {
+    let (state, reason) = host.interface_report()?.state(host.spec.interfaces.as_deref());
+    Some(format!("the interfaces of {host} are {state}: {}", reason?))
+}
+
+pub(super) fn host_outside_transfer_network(survey: &Survey<'_>, host: &Host) -> Option<String> {
+    let site = survey.state.site(host.site_name()).filter(|_| !host.is_witness())?;
+    let networks = [
+        ("migration", site.spec.migration_network),
+        ("replication", site.spec.replication_network),
+    ];
+    networks.into_iter().find_map(|(purpose, subnet)| {
+        let subnet = subnet.filter(|it| host.is_connected() && host.address_in(*it).is_none())?;
+        Some(format!("{host} is not connected to its site's {purpose} network {subnet}"))
+    })
+}
+
 pub(super) fn drive_faults(survey: &Survey<'_>, fault: DriveFault) -> Vec<Condition> {
     survey.each(|_, host: &Host| {
         Some(format!("on {host}, {}", host.status.inventory.as_ref()?.drive_faults.get(&fault)?))

@@ -113,7 +113,7 @@ impl ReplicaPlacer {
         let is_off = host.status.connectivity == Connectivity::Down;
         let is_late =
             self.since.get(&host.meta.id).is_some_and(|since| now >= *since + GRACE_PERIOD);
-        let address = host.address();
+        let address = state.replication_address(vm, host);
         let has_moved = address.is_some_and(|address| address != replica.address);
         is_misplaced || is_off || is_late || has_moved || !replica.has_room_for(vm)
     }

@@ -9,6 +9,7 @@ use novacron_protocol::host::{
 };
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::limits::HOSTS_MAX;
+use novacron_protocol::network::interface::HostInterface;
 use novacron_protocol::power::BmcSettings;
 use novacron_protocol::scheduling::cloud::{CloudOffer, SecretRef};
 use novacron_protocol::scheduling::device::NamedDevice;
@@ -65,6 +66,9 @@ pub struct HostSpec {
     /// The devices that the host offers to projects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<NamedDevice>,
+    /// The host's bonds, VLANs and bridges, sorted by name; `None` until an admin sets them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interfaces: Option<Vec<HostInterface>>,
 }
 
 /// A host's baseboard management controller.
@@ -95,7 +99,11 @@ impl Spec for HostSpec {
     const SINCE: Version = Version::FIRST;
 
     fn version(&self) -> Version {
-        if self.devices.is_empty() { Self::SINCE } else { Version::FEDERATION }
+        if self.devices.is_empty() && self.interfaces.is_none() {
+            Self::SINCE
+        } else {
+            Version::FEDERATION
+        }
     }
 
     fn keys(host: &Host) -> Vec<HostKey> {

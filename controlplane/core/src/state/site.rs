@@ -7,6 +7,7 @@ use imbl::OrdSet;
 use novacron_protocol::cluster::upgrade::UpgradeNodeId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::{SITE_PEERS_MAX, VMS_MAX, VMS_PER_HOST_MAX};
+use novacron_protocol::network::Cidr;
 use novacron_protocol::site::register::{
     LeaseRecord, Ownership, Register, TakeoverCause, Voter, VoterId,
 };
@@ -42,6 +43,32 @@ impl State {
 
     pub fn site(&self, name: &str) -> Option<&Site> {
         self.resources.sites.by_name(DEFAULT_PROJECT, &name.parse().ok()?)
+    }
+
+    /// Returns the address to which the host of `vm` migrates it, if that is to `to`.
+    pub(crate) fn migration_address(&self, vm: &Vm, to: &Host) -> Option<SocketAddr> {
+        self.transfer_address(vm, to, |site| site.migration_network)
+    }
+
+    /// Returns the address to which the host of `vm` replicates it, if that is to `to`.
+    pub(crate) fn replication_address(&self, vm: &Vm, to: &Host) -> Option<SocketAddr> {
+        self.transfer_address(vm, to, |site| site.replication_network)
+    }
+
+    fn transfer_address(
+        &self,
+        vm: &Vm,
+        to: &Host,
+        network: fn(&SiteSpec) -> Option<Cidr>,
+    ) -> Option<SocketAddr> {
+        let usual = to.address()?;
+        let separate = || {
+            let subnet = network(&self.site(to.site_name())?.spec)?;
+            // Other sites may use the same subnet.
+            self.host_of(vm).filter(|it| it.is_in_site(to.site_name()))?.address_in(subnet)?;
+            to.address_in(subnet)
+        };
+        Some(SocketAddr::new(separate().unwrap_or(usual.ip()), usual.port()))
     }
 
     /// The settings of the site `name`, which are the defaults if it has no object.

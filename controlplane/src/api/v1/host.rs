@@ -62,6 +62,7 @@ impl Updatable for HostSpec {
             labels: self.labels.clone(),
             projects: Some(self.projects.clone()).filter(|it| !it.is_empty()),
             devices: Some(self.devices.clone()).filter(|it| !it.is_empty()),
+            interfaces: self.interfaces.clone(),
         }
     }
 
@@ -77,6 +78,7 @@ impl Updatable for HostSpec {
         // A client that does not know of these fields must not clear them.
         self.site = input.site.or(self.site.take());
         self.labels = input.labels.or(self.labels.take());
+        self.interfaces = input.interfaces.or(self.interfaces.take());
         if let Some(projects) = input.projects {
             self.projects = projects;
         }
@@ -90,6 +92,10 @@ impl Updatable for HostSpec {
         if old.is_none_or(|old| old.devices != new.devices) {
             let state = ctx.api.cluster.state();
             ctx.caller.require(&state, Verb::Write, AccessKind::HostDevices, None)?;
+        }
+        if old.is_none_or(|old| old.interfaces != new.interfaces) {
+            let state = ctx.api.cluster.state();
+            ctx.caller.require(&state, Verb::Write, AccessKind::Networks, None)?;
         }
         // These decide which VMs and keys the host gets.
         if old.is_some_and(|old| {

@@ -3,7 +3,7 @@
 
 use novacron_api::event::{EventView, ObjectView};
 use novacron_api::ha::HaView;
-use novacron_api::host::{HostSpec, HostView, PoolView};
+use novacron_api::host::{HostSpec, HostView, InterfacesView, PoolView};
 use novacron_api::member::MemberRef;
 use novacron_api::migration::{MigrationPhase, MigrationView};
 use novacron_api::operation::{
@@ -145,6 +145,7 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
             labels: host.spec.labels.clone(),
             projects: Some(host.spec.projects.clone()).filter(|it| !it.is_empty()),
             devices: Some(host.spec.devices.clone()).filter(|it| !it.is_empty()),
+            interfaces: host.spec.interfaces.clone(),
         },
         reported_labels: host.reported_labels(),
         drain: host.status.drain.as_ref().map(|drain| drain.operation),
@@ -155,6 +156,11 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
         free: free(host),
         pools: pools(host),
         dedicated: dedicated::pools(state, host),
+        interfaces: host.interface_report().map(|report| {
+            let (state, reason) = report.state(host.spec.interfaces.as_deref());
+            let (applied, links) = (report.applied.clone(), report.links.clone());
+            InterfacesView { state, reason: reason.map(str::to_owned), applied, links }
+        }),
         usb_devices: inventory.map(|it| it.usb_devices.clone()).unwrap_or_default(),
         networks: inventory.and_then(|inventory| inventory.networks.clone()),
         cpu: inventory.map(|inventory| inventory.cpu.clone()),

@@ -24,6 +24,7 @@ import {
   TimeRangePicker,
 } from "~/ui";
 import { HostDedicatedCard } from "../scheduling/dedicated/cards";
+import { HostInterfaces } from "./HostInterfaces";
 import { LinkCharts } from "./LinkCharts";
 import { hostSeries } from "./series";
 
@@ -194,10 +195,12 @@ export function HostStorage({ host: { name, pools = [] } }: Props) {
 }
 
 /** Shows NICs, the networks for VMs, and the links to the members. */
-export function HostNetwork({ host: { name, networks } }: Props) {
+export function HostNetwork({ host }: Props) {
+  const { name, networks } = host;
   const bits = { by: "device", scale: 8 };
   return (
     <>
+      <HostInterfaces host={host} />
       <Section title="NICs" actions={<TimeRangePicker />}>
         <div className="grid-2">
           <MetricChart

@@ -109,6 +109,16 @@ export function SiteDialog({ old, onClose }: { old?: Site; onClose: () => void }
         hint="Hosts send as little as possible, and take up to a minute to notice an outage"
         {...spec.field<boolean>("metered", false)}
       />
+      <TextField
+        label="Migration network"
+        hint="Optional subnet, such as 10.20.0.0/24"
+        {...spec.text("migration_network")}
+      />
+      <TextField
+        label="Replication network"
+        hint="Optional subnet"
+        {...spec.text("replication_network")}
+      />
       <SelectField
         label="Encryption"
         options={[

@@ -42,6 +42,8 @@ function Settings({ spec, labels }: Site) {
           ["Maintenance windows", spec.maintenance_windows?.join(", ") || "Any time"],
           ["Bandwidth caps", spec.link_caps],
           ["Uplink", spec.metered ? "Metered" : "Not metered"],
+          ["Migration network", spec.migration_network],
+          ["Replication network", spec.replication_network],
           ["Encryption", spec.encryption ?? "off"],
           ["Lease", formatDuration(spec.failover?.lease_ms)],
           ["Startup grace", formatDuration(spec.failover?.startup_grace_ms)],

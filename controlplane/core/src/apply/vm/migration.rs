@@ -70,7 +70,7 @@ impl Transaction<'_> {
         let (usage, name, attempt) = (vm.usage(), vm.meta.name.clone(), vm.status.attempts + 1);
         let from = self.host_name(vm.status.host);
         let host = self.require_host(to)?;
-        let address = host.address();
+        let address = self.migration_address(vm, host);
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let message = format!("VM {name} is migrating from host {from} to {host}");
         let (revision, phase) = (host.status.generation, Phase::Transferring);

@@ -34,7 +34,7 @@ impl Transaction<'_> {
         if self.is_retaining_replica(host_id, id) && !self.is_from_0_2 {
             return Err(conflict!("{host} is still setting an earlier replica of {vm} aside"));
         }
-        let address = host.address();
+        let address = self.replication_address(vm, host);
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let is_new = vm.status.replicas.on(host_id).is_none();
         let message = format!("replica of {vm} placed on {host}");

@@ -7,6 +7,8 @@ use imbl::OrdMap;
 use novacron_protocol::limits::{
     HOSTS_PER_NETWORK_MAX, NETWORK_LIST_MAX, PORTS_PER_NETWORK_MAX, SITE_OBJECTS_MAX,
 };
+use novacron_protocol::network::Cidr;
+use novacron_protocol::network::interface::InterfaceReport;
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::network::{
     DesiredSubnet, NetworkHealth, NetworkPort, NetworkReport, NetworkSpec, StaticConfig, Subnet,
@@ -130,6 +132,17 @@ impl Vm {
 impl Host {
     pub(crate) fn network_report(&self) -> Option<&NetworkReport> {
         self.status.inventory.as_ref()?.managed_networks.as_deref()
+    }
+
+    /// Returns `None` unless the host's network service runs.
+    pub fn interface_report(&self) -> Option<&InterfaceReport> {
+        self.network_report()?.interfaces.as_deref()
+    }
+
+    /// Returns the host's address in `subnet`, if its interface has a carrier.
+    pub(crate) fn address_in(&self, subnet: Cidr) -> Option<IpAddr> {
+        let links = self.interface_report()?.links.iter().filter(|it| it.has_carrier);
+        links.flat_map(|it| &it.addresses).map(|it| it.ip()).find(|ip| subnet.contains(*ip))
     }
 
     pub(crate) fn network_health(&self, network: ObjectId) -> Option<&NetworkHealth> {

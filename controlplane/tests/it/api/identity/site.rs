@@ -44,6 +44,25 @@ fn only_admins_change_sites_and_move_hosts_between_them() {
     call("PUT /hosts/h1", moved()).expect(200);
 }
 
+#[test]
+fn devices_and_interfaces_of_a_host_need_more_than_write_hosts() {
+    let member = TestMember::start();
+    member.host("h1");
+    let rules = json!([{ "verbs": ["read", "write"], "kinds": ["hosts"] }]);
+    member.post("/roles", manifest("racks", &json!({ "rules": rules }))).expect(201);
+    let ann = member.cluster_user("ann", "racks");
+    let device = json!({ "name": "a", "source": { "folder": "/srv/a" }, "projects": ["default"] });
+    for (spec, kind) in [
+        (json!({ "devices": [device] }), "host-devices"),
+        (json!({ "interfaces": [{ "name": "br0", "link": { "kind": "bridge" } }] }), "networks"),
+    ] {
+        let refused = send(&member, &ann, "PUT /hosts/h1", Some(manifest("h1", &spec))).expect(403);
+        assert!(refused.problem().detail.contains(kind));
+    }
+    send(&member, &ann, "PUT /hosts/h1", Some(manifest("h1", &json!({ "cordon": "x" }))))
+        .expect(200);
+}
+
 /// Builds the sites `near` and `far`. Each has a host, a VM, a network and a pool of its own name.
 fn two_sites() -> (TestMember, ImageId) {
     let member = TestMember::start();
