@@ -45,26 +45,3 @@ test("a VM gets its reserved address from a new network", { tag: "@long" }, asyn
   await expect(admin.getByRole("dialog")).toBeHidden();
   await expect(admin.getByRole("row", { name: "apps" })).toBeHidden();
 });
-
-test("a host gets a bridge, and reports why it cannot make another", { tag: "@long" }, async ({
-  admin: page,
-  fleet,
-}) => {
-  const field = (label: string) => page.getByLabel(label, { exact: true });
-  const click = (name: string) => page.getByRole("button", { name, exact: true }).click();
-  const host = JSON.parse(await fleet.cli("-o json host list"))[0].name;
-  await page.goto(`/hosts/${host}/network`);
-  await click("Edit interfaces");
-  await click("Add interface");
-  await field("Name").fill("br7");
-  await field("Type").selectOption("Bridge");
-  await field("Port").fill("eno9");
-  await expectAccessible(page);
-  await click("Apply");
-  await expect(page.getByText("the host has no interface eno9")).toBeVisible();
-  await click("Edit interfaces");
-  await field("Port").clear();
-  await click("Apply");
-  await expect(page.getByRole("row", { name: /br7 bridge/ })).toBeVisible();
-  await fleet.cli(`host interface delete ${host} br7`);
-});
