@@ -72,8 +72,8 @@ pub struct HostInventory {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub drive_faults: DriveFaults,
     /// The USB devices that are plugged in, sorted by port.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub usb_devices: Vec<UsbDevice>,
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    pub usb_devices: Box<[UsbDevice]>,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -102,7 +102,7 @@ impl HostInventory {
             is_shutting_down: false,
             is_witness: false,
             encryption: Box::default(),
-            usb_devices: Vec::new(),
+            usb_devices: Box::default(),
             drive_faults: DriveFaults::new(),
         }
     }

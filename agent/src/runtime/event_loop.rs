@@ -213,7 +213,7 @@ impl Agent {
 
     fn update_usb(&mut self) {
         if let Some(inventory) = &mut self.inventory {
-            inventory.usb_devices.clone_from(&self.usb_rx.borrow());
+            inventory.usb_devices = self.usb_rx.borrow().as_slice().into();
         }
         // The trash gets the room that the rest of the inventory leaves.
         self.update_storage();
@@ -696,7 +696,7 @@ impl Agent {
             pools,
             pool_reports: self.pool_reports_rx.borrow().clone(),
             dedicated: self.files.topology().clone(),
-            usb_devices: self.usb_rx.borrow().clone(),
+            usb_devices: self.usb_rx.borrow().as_slice().into(),
             networks: host_info.networks,
             managed_networks: self.executor.network.report(self.config.bridge.is_some()),
             platform: host_info.platform.map(Into::into),

@@ -55,7 +55,7 @@ pub(super) async fn run(
                 Ok(Some(attached)) => guests.push(UsbGuest { vm, selectors, attached }),
                 Ok(None) | Err(HypervisorError::NotFound) => {}
                 Err(error) => {
-                    _ = failures.insert((vm, format!("cannot list USB devices: {error}")))
+                    failures.insert((vm, format!("cannot list USB devices: {error}")));
                 }
             }
         }

@@ -265,7 +265,7 @@ fn retry(
     loop {
         match attempt() {
             Err(error) if is_temporary(&error) && Instant::now() < deadline => {
-                thread::sleep(UDEV_POLL)
+                thread::sleep(UDEV_POLL);
             }
             done => return done,
         }

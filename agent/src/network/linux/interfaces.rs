@@ -269,7 +269,7 @@ fn attach_ports(
             InterfaceLink::Bond { .. } => ip(&format!("link set dev {dev} down"))?,
             // A bridge would otherwise change its MAC address as guests come and go.
             _ if link.address != port.address => {
-                ip(&format!("link set dev {name} address {}", port.address))?
+                ip(&format!("link set dev {name} address {}", port.address))?;
             }
             _ => {}
         }

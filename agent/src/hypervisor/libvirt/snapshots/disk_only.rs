@@ -49,7 +49,10 @@ pub(super) fn take(
 
 /// Fails if the pool of one of `disks` is in no state to change it.
 pub(super) fn prepare(disks: &[DiskLocation]) -> StorageResult<()> {
-    disks.iter().filter_map(DiskLocation::native).try_for_each(|it| it.prepare_change())
+    disks
+        .iter()
+        .filter_map(DiskLocation::native)
+        .try_for_each(crate::disk::native::NativeDisk::prepare_change)
 }
 
 /// Returns the `disks` of an inactive domain to the snapshot `name`.
