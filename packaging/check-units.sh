@@ -36,4 +36,4 @@ check 1.2 novacron-files@.service
 # Can read every drive, and send commands to drives and the device mapper. Has no network access.
 check 2.0 novacron-drives@.service
 # Can change every drive and load kernel modules, as LVM and ZFS do. Has no network access.
-check 3.9 novacron-pools@.service
+check 3.2 novacron-pools@.service
