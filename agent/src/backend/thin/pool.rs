@@ -88,8 +88,10 @@ impl ThinPoolHandle {
         if let Some(other) = listing.owner.as_ref().filter(|owner| **owner != host) {
             return Ok(PoolOwner::OtherHost { release: self.engine.release_command(other) });
         }
-        let is_needed = |it: &ThinVolume| !it.is_active && naming::snapshot_name(it).is_none();
-        let inactive = listing.volumes.iter().filter(|(_, volume)| is_needed(volume));
+        // Snapshots and some drafts never get a device, so ZFS would wait for one in vain.
+        let inactive = listing.volumes.iter().filter(|(name, volume)| {
+            !volume.is_active && naming::snapshot_name(volume).is_none() && !naming::is_draft(name)
+        });
         let inactive = Vec::from_iter(inactive.map(|(name, _)| name.clone()));
         let mut steps = Vec::from_iter(listing.owner.is_none().then_some(ThinStep::SetOwner(host)));
         if !listing.is_active || !inactive.is_empty() {
