@@ -178,7 +178,7 @@ def test_full_pool_pauses_its_guest_until_there_is_space(fleet):
     wait_for("the condition", lambda: fleet.cli("host disks h1") and "my--vg-data has used at least 95" in fleet.cli("doctor || true"))
     fleet.guest("db", f"dd if=/dev/urandom of=/tmp/data bs=1M count=2; (sleep 5; dd if=/tmp/data of={DATA_DEVICE} conv=fsync && touch /done) >/dev/null 2>&1 &")
     wait_for("the pause", lambda: "paused" in host.run("virsh domstate db"))
-    with pytest.raises(CommandError, match="not enough disk space"):
+    with pytest.raises(CommandError, match="not enough (disk|free) space"):
         fleet.cli("volume create more --size 4MiB --pool lvm --host h1")
     host.run("lvremove -y my-vg/filler")
     wait_for("the write", lambda: fleet.guest("db", "ls /done"))
