@@ -31,13 +31,13 @@ def test_bridge_on_a_bond_survives_a_cable_failure_and_a_power_cut(fleet):
     before = host.run(SNAPSHOT)
     # The member's address is in this subnet, but not on this VLAN.
     with pytest.raises(CommandError, match="rolled back"):
-        fleet.cli(f"host interface set h1 wrong --vlan 9 --on {FIRST} --address 192.0.2.253/30")
+        fleet.cli(f"host interface configure h1 wrong --vlan 9 --on {FIRST} --address 192.0.2.253/30")
     fleet.cli("host interface delete h1 wrong")
     assert host.run(SNAPSHOT) == before
 
-    fleet.cli(f"host interface set h1 bond0 --bond {SECOND},{FIRST}")
-    fleet.cli("host interface set h1 br0 --bridge bond0")
-    fleet.cli("host interface set h1 transfer --vlan 20 --on bond0 --address 10.20.0.1/24")
+    fleet.cli(f"host interface configure h1 bond0 --bond {SECOND},{FIRST}")
+    fleet.cli("host interface configure h1 br0 --bridge bond0")
+    fleet.cli("host interface configure h1 transfer --vlan 20 --on bond0 --address 10.20.0.1/24")
     wait_for("the bridge", lambda: "br0" in fleet.json("host show h1")["networks"]["bridges"])
     fleet.create("web", spec='networks = [{ bridge = "br0" }]')
 
@@ -59,9 +59,9 @@ def test_bridge_on_a_bond_survives_a_cable_failure_and_a_power_cut(fleet):
 
     # These replace the bond below the running guest. The switch does not speak LACP.
     with pytest.raises(CommandError, match="rolled back"):
-        fleet.cli(f"host interface set h1 bond0 --bond {FIRST},{SECOND} --mode lacp")
+        fleet.cli(f"host interface configure h1 bond0 --bond {FIRST},{SECOND} --mode lacp")
     assert_connected()
-    fleet.cli(f"host interface set h1 bond0 --bond {FIRST},{SECOND}")
+    fleet.cli(f"host interface configure h1 bond0 --bond {FIRST},{SECOND}")
     host.run("rm /var/lib/novacron/agent/network/config.json; systemctl restart novacron-network")
     assert_connected()
     host.cut_power()

@@ -119,7 +119,7 @@ conditions! {
         "host-interface-fault": Warning, GENERAL, each!(host_interface_fault),
             "run `novacron host interface list NAME`; check its cables and its switch, or correct its interfaces";
         "host-outside-transfer-network": Warning, GENERAL, each!(host_outside_transfer_network),
-            "check the cable, or give it an address with `novacron host interface set`; until then its transfers use its usual address";
+            "check the cable, or give it an address with `novacron host interface configure`; until then its transfers use its usual address";
         "drive-failing": Failure, GENERAL, |it| checks::drive_faults(it, DriveFault::DriveFailing),
             "run `novacron host disks NAME`, and replace the drive; move or back up its VMs first";
         "drive-warning": Warning, GENERAL, |it| checks::drive_faults(it, DriveFault::DriveWarning),

@@ -31,10 +31,10 @@ pub(crate) enum InterfaceCommand {
     },
     /// Create or replace a bond, VLAN or bridge; the host rolls back if it loses the control plane
     #[command(after_help = "Examples:
-  novacron host interface set h1 bond0 --bond eno1,eno2
-  novacron host interface set h1 br0 --bridge bond0
-  novacron host interface set h1 transfer --vlan 20 --on bond0 --address 10.20.0.1/24")]
-    Set {
+  novacron host interface configure h1 bond0 --bond eno1,eno2
+  novacron host interface configure h1 br0 --bridge bond0
+  novacron host interface configure h1 transfer --vlan 20 --on bond0 --address 10.20.0.1/24")]
+    Configure {
         /// Name or ID of the host
         host: String,
         /// Name of the interface
@@ -91,7 +91,7 @@ impl InterfaceArgs {
 pub(super) fn run(invocation: &Invocation, command: InterfaceCommand) -> CliResult {
     let (host, name, new) = match command {
         InterfaceCommand::List { host } => return resource::show(invocation, &host, list),
-        InterfaceCommand::Set { host, name, settings } => {
+        InterfaceCommand::Configure { host, name, settings } => {
             (host, name.clone(), Some(settings.named(name)))
         }
         InterfaceCommand::Delete { host, name } => (host, name, None),

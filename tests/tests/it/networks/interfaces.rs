@@ -56,7 +56,7 @@ mod long {
                 // Its subnet is smaller than the host's, and contains the member.
                 ("br0 --bridge spare --address 10.77.0.1/27", "rolled back"),
             ] {
-                expect_refusal(lab, &format!("host interface set h1 {options}"), reason)?;
+                expect_refusal(lab, &format!("host interface configure h1 {options}"), reason)?;
             }
             ensure!(
                 cli(lab, "host interface list h1")?.contains("failed: the change was rolled back")
@@ -64,13 +64,13 @@ mod long {
             cli(lab, "host interface delete h1 br0")?;
             expect_refusal(
                 lab,
-                "host interface set h1 spare --bridge",
+                "host interface configure h1 spare --bridge",
                 "does not belong to NovaCron",
             )?;
             cli(lab, "host interface delete h1 spare")?;
             ensure!(shell(SNAPSHOT)? == before);
 
-            cli(lab, "host interface set h1 br0 --bridge eth0")?;
+            cli(lab, "host interface configure h1 br0 --bridge eth0")?;
             let bridged = shell(SNAPSHOT)?;
             ensure!(
                 bridged.matches("dev br0").count() == before.matches("dev eth0").count(),
@@ -107,11 +107,11 @@ mod long {
             )?;
             for n in [1, 2] {
                 let addresses = format!("--address 10.1.0.{n}/24 --address 10.2.0.{n}/24");
-                cli(lab, &format!("host interface set h{n} br0 --bridge eth0 {addresses}"))?;
+                cli(lab, &format!("host interface configure h{n} br0 --bridge eth0 {addresses}"))?;
             }
             expect_refusal(
                 lab,
-                "host interface set h2 br0 --bridge eth0 --address 10.1.0.1/24",
+                "host interface configure h2 br0 --bridge eth0 --address 10.1.0.1/24",
                 "has that address",
             )?;
             let h1 = &lab.hosts[0].space;
