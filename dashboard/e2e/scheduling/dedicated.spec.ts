@@ -26,7 +26,9 @@ test("a missing device pool is named, and a VM shows its NUMA node", { tag: "@lo
 test("a host offers a USB device, and a VM requests it", { tag: "@long" }, async ({
   admin: page,
   fleet,
+  errors,
 }) => {
+  errors.allow(/status of 422/);
   const field = (label: string) => page.getByLabel(label, { exact: true });
   const host = JSON.parse(await fleet.cli("-o json host list"))[0].name;
   await page.goto(`/hosts/${host}/devices`);

@@ -35,7 +35,9 @@ const CLOUD_TABS = [
 /** Shows a host's state and actions above the selected tab. */
 export default function HostPage() {
   const { host: name = "", tab } = useParams();
-  const query = useApi("/api/v1/hosts/{host}", { path: { host: name } });
+  // A host reports its links and USB devices without an event.
+  const pollMs = (tab === "network" || tab === "devices") && 3000;
+  const query = useApi("/api/v1/hosts/{host}", { path: { host: name } }, { pollMs });
   const { items, dialog } = useHostActions();
   const tabs = query.data?.cloud ? CLOUD_TABS : TABS;
   const Content = tabs.find((it) => it.path === tab)?.Content;
