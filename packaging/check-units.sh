@@ -35,5 +35,6 @@ check 2.8 novacron-network.service
 check 1.2 novacron-files@.service
 # Can read every drive, and send commands to drives and the device mapper. Has no network access.
 check 2.0 novacron-drives@.service
-# Can change every drive and load kernel modules, as LVM and ZFS do. Has no network access.
-check 3.2 novacron-pools@.service
+# Can change every drive and load kernel modules, as LVM and ZFS do. Configures DRBD in the host's network
+# namespace, but cannot open an IP socket.
+check 3.8 novacron-pools@.service

@@ -162,6 +162,11 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
         None
     }
 
+    /// Returns the backend itself, if its disks can have synchronous replicas.
+    fn as_thin(&self) -> Option<&thin::ThinBackend> {
+        None
+    }
+
     /// Checks a local pool that has no directory, and marks it as that of `host` on first use. Completes
     /// interrupted changes, and makes the disks accessible. It precedes all other calls, and is
     /// repeated regularly.

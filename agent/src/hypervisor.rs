@@ -108,6 +108,12 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Resumes a guest. Succeeds if it is already running.
     fn resume(&self, vm: VmId) -> HypervisorResult<()>;
 
+    /// Resumes a guest if an I/O error has paused it. QEMU repeats the request, and pauses the guest
+    /// again if that fails too.
+    fn retry_io(&self, _vm: VmId) -> HypervisorResult<()> {
+        Ok(())
+    }
+
     /// Hard-resets an active domain.
     fn reset(&self, vm: VmId) -> HypervisorResult<()>;
 

@@ -44,6 +44,7 @@ mod migration;
 pub mod network;
 pub mod power;
 mod replication;
+mod route;
 pub mod runtime;
 pub mod storage;
 pub mod telemetry;

@@ -10,10 +10,14 @@
 //!
 //! On failover, those files are moved into the VM's directory and become its disks. This happens
 //! exactly once.
+//!
+//! For a synchronous replica, DRBD sends the disks. The [`SyncReplicator`] connects it, and commits the
+//! firmware state in the same way.
 
 mod delta;
 mod sender;
 mod store;
+mod sync;
 
 use novacron_protocol::storage::replica::{
     DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide,
@@ -21,6 +25,7 @@ use novacron_protocol::storage::replica::{
 
 pub(crate) use sender::{ReplicationJob, ReplicationJobs, Replicator, SenderStatuses};
 pub(crate) use store::{ReplicaSource, ReplicaStore, ReplicaTimes, StoredReplica};
+pub(crate) use sync::{CoreCall, ReplicaPin, SyncReplicator};
 
 /// Returns the status of each disk replica that this host must send or store. A replica on
 /// unmounted storage may still be intact, so it is left out instead of being reported as missing.

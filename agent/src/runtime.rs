@@ -14,6 +14,7 @@ mod drift_check;
 mod event_loop;
 mod executor;
 mod input;
+mod io_retry;
 mod journal_writer;
 mod lease;
 mod local_backups;
@@ -91,7 +92,7 @@ use crate::hypervisor::{self, EventSink, HostInfo, Hypervisor, HypervisorError, 
 use crate::journal::signature::SignatureVerifier;
 use crate::journal::{self, JournalError, JournalStore};
 use crate::migration::{MigrationCache, MigrationDestination, MigrationRequest, MigrationSource};
-use crate::replication::{ReplicaStore, Replicator};
+use crate::replication::{ReplicaStore, Replicator, SyncReplicator};
 use crate::storage::capacity::DiskGauge;
 use crate::storage::copy::DiskCopier;
 use crate::storage::images::ImageStore;
@@ -279,7 +280,11 @@ pub async fn run_with(
         wall,
         jobs_rx.clone(),
     );
+    let ((core_calls_tx, core_calls_rx), (sync_vms_tx, sync_vms_rx)) =
+        (mpsc::channel(1), watch::channel(Vec::new()));
+    let sync = SyncReplicator::new(files.clone(), uplink.links(), wall, core_calls_tx);
     let shutdown = ShutdownDriver {
+        replica_store: replica_store.clone(),
         inputs_tx: inputs_tx.clone(),
         links: uplink.links(),
         jobs_rx,
@@ -300,8 +305,12 @@ pub async fn run_with(
         let context = "cannot power the machine off".to_owned();
         Box::pin(ups_watch::halt(&ups)).await.map_err(|source| RunError::Io { context, source })
     };
-    let replication =
-        ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.statuses());
+    let replication = ReplicationTracker::new(
+        replica_store.clone(),
+        jobs_tx,
+        replicator.statuses(),
+        (sync_vms_tx, sync.statuses()),
+    );
     let outbound = MigrationSource::new(
         workers.clone(),
         uplink.links(),
@@ -310,7 +319,8 @@ pub async fn run_with(
         images,
         migration_cache.clone(),
         config.multifd,
-    );
+    )
+    .with_replicas(sync.clone());
     let threads = |error| io(Path::new("threads"), error);
     let calls = HypervisorCalls::new(workers, inputs_tx.clone());
     let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
@@ -436,8 +446,11 @@ pub async fn run_with(
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
         () = Box::pin(collector.run(samples, || assigned_vms(inputs_tx.clone()))) => Ok(()),
         () = Box::pin(bmc_watch::run(inputs_tx.clone())) => Ok(()),
+        () = Box::pin(io_retry::run(inputs_tx.clone(), HypervisorWorkers::new(&hypervisor))) => Ok(()),
         () = Box::pin(usb), if has_hardware => Ok(()),
         () = replicator.run() => Ok(()),
+        () = Box::pin(sync.run(sync_vms_rx)) => Ok(()),
+        () = Box::pin(input::forward_calls(core_calls_rx, inputs_tx.clone())) => Ok(()),
         () = Box::pin(backups.report(uplink.links())) => Ok(()),
         () = Box::pin(schedules.run()) => Ok(()),
         () = replica_store.monitor_mounts() => Ok(()),

@@ -27,7 +27,7 @@ use crate::scheduling::rebalance::RebalancerSettings;
 use crate::scheduling::rules::{AffinityRule, PlacementRules, SpreadRule};
 use crate::site::{FailoverTimers, SiteSpec};
 use crate::storage::pool::{PoolBackend, PoolSettings};
-use crate::storage::replica::ReplicationInterval;
+use crate::storage::replica::Replication;
 use crate::types::bound::{Bound, Limited, between, line};
 use crate::vm::guest_access::{GuestCommand, GuestFileChunk};
 use crate::vm::{
@@ -47,10 +47,11 @@ crate::bounds! {
         cpus_max: between(limits::VCPUS_MIN, limits::VCPUS_MAX),
         memory: between(limits::MEMORY_MIN, limits::MEMORY_MAX),
         memory_max: between(limits::MEMORY_MIN, limits::MEMORY_MAX),
+        memory_hotplug_max: between(limits::MEMORY_MIN, limits::MEMORY_MAX),
         disk: between(1, limits::DISK_MAX),
         stop_timeout: between(SECOND, limits::STOP_GRACE_MAX),
         rpo: between(limits::RPO_MIN, limits::RPO_MAX),
-        replicate: between(limits::REPLICATE_MIN, limits::REPLICATE_MAX),
+        replicate: between(limits::REPLICATE_MIN, limits::REPLICATE_MAX).pattern("sync"),
         priority: between(0, limits::PRIORITY_MAX),
         start_order: between(0, u16::MAX),
         start_delay_s: between(0, limits::START_DELAY_S_MAX),
@@ -338,6 +339,11 @@ macro_rules! limited_by {
 limited_by! {
     StopTimeout: |time: &StopTimeout| time.0;
     RecoveryPointObjective: |time: &RecoveryPointObjective| time.0;
-    ReplicationInterval: |time: &ReplicationInterval| time.0;
     GuestHostname: GuestHostname::as_str;
+}
+
+impl Limited for Replication {
+    fn breach(&self, bound: &Bound) -> Option<String> {
+        self.interval()?.breach(bound)
+    }
 }

@@ -55,6 +55,8 @@ pub enum InjectedBug {
     TrustProposedVoters,
     /// Injected bug: a voter revokes a lease that has not expired.
     RevokeEarly,
+    /// Injected bug: a guest writes without its synchronous replica while that can still be promoted.
+    WriteBeforeRetraction,
 }
 
 impl InjectedBug {

@@ -34,7 +34,7 @@ pub use policy::{
     HaPolicy, OnDisconnect, OnDisconnectError, OnDrift, OnHostShutdown, RecoveryPointObjective,
     StopTimeout,
 };
-pub use spec::{ChangeEffect, VmSpec};
+pub use spec::{ChangeEffect, MEMORY_BLOCK, VmSpec};
 
 /// How to stop a running VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]

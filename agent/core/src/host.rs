@@ -37,6 +37,7 @@ mod scheduled;
 mod shutdown;
 mod start_order;
 mod strays;
+mod sync;
 mod takeover;
 mod ups;
 
@@ -44,6 +45,8 @@ use poll::HypervisorPoller;
 use shutdown::HostShutdown;
 use start_order::StartSequence;
 use strays::StrayDomains;
+use sync::SentReplicas;
+pub use sync::SyncJob;
 
 /// I/O that the [`HostReconciler`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,6 +95,7 @@ pub struct HostReconciler {
     site_version: Option<u64>,
     /// The VMs of other hosts whose images and replicas this host has.
     stocked: BTreeSet<VmId>,
+    sent_replicas: SentReplicas,
     strays: StrayDomains,
     /// Send time of the latest heartbeat that the leader acknowledged; initially the start time.
     last_contact: Duration,
@@ -162,6 +166,7 @@ impl HostReconciler {
             site_report: SiteReport::default(),
             site_version: None,
             stocked: BTreeSet::new(),
+            sent_replicas: SentReplicas::default(),
             strays: StrayDomains::default(),
             last_contact: now,
             lease_ends: None,

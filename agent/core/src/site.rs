@@ -98,6 +98,8 @@ pub(crate) struct LocalVms {
     pub(crate) owned: BTreeMap<VmId, (Ownership, bool)>,
     /// The VMs of which this host is the standby host, each with whether it could start it now.
     pub(crate) standby: BTreeMap<VmId, (Ownership, bool)>,
+    /// Those of `standby` whose replica is synchronous.
+    pub(crate) synchronous: BTreeSet<VmId>,
 }
 
 /// The state machine of a host in its site. All times are on the host's monotonic clock.
@@ -110,6 +112,8 @@ pub(crate) struct SiteMember {
     /// The desired set as the control plane sent it.
     assigned: Arc<DesiredSet>,
     vms: LocalVms,
+    /// The synchronous replicas that are intact, each with the time at which it was last seen connected.
+    intact_replicas: BTreeMap<VmId, Option<Duration>>,
     consensus: LeaseConsensus,
     notes: SiteNotes,
     /// The journal's content, and the write in progress.
@@ -167,6 +171,7 @@ impl SiteMember {
             wall_clock: (now, options.wall_clock),
             assigned: Arc::default(),
             vms: LocalVms::default(),
+            intact_replicas: BTreeMap::new(),
             consensus: LeaseConsensus::new(now, identity, options.run, registers, lease),
             notes,
             stored,
@@ -451,7 +456,9 @@ impl SiteMember {
                     .vms
                     .standby
                     .iter()
-                    .filter(|(id, (known, is_ready))| !*is_ready || self.lacks_spec(**id, known))
+                    .filter(|(id, (known, is_ready))| {
+                        !*is_ready || self.lacks_spec(**id, known) || !self.is_intact(**id)
+                    })
                     .map(|(id, _)| *id)
                     .collect(),
                 failing_bmc: self.failing_bmc(),

@@ -4,11 +4,14 @@
 //! any volume can be removed. Volumes without NovaCron's prefix are never touched.
 
 mod disk;
+mod drbd;
 mod engine;
 mod lvm;
+mod mapper;
 mod naming;
 mod pool;
 pub mod service;
+mod sync_disk;
 mod zfs;
 
 use std::fs::File;
@@ -22,9 +25,13 @@ use novacron_protocol::{ByteCount, ObjectId};
 use parking_lot::Mutex;
 
 use self::disk::ThinDisk;
-use self::engine::{Labels, ThinStep, ThinVolume};
+pub(crate) use self::drbd::{
+    CopyState, DrbdStatus, DrbdStatuses, LinkSettings, LinkState, LinkStep,
+};
+use self::engine::{ThinStep, ThinVolume};
 use self::naming::VolumeRole;
-use self::pool::{ThinPoolHandle, cloning, removal};
+use self::pool::{ThinPoolHandle, cloning, removal, renaming};
+pub(crate) use self::sync_disk::SyncDisk;
 use super::{CachedImage, PoolKey, PoolOwner, StorageBackend};
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, RETAINED, StorageError, StorageResult, qemu_img};
@@ -54,7 +61,19 @@ impl ThinBackend {
     }
 
     fn disk(&self, key: &PoolKey) -> ThinDisk {
-        ThinDisk::new(&self.pool, VolumeRole::Disk.name(key))
+        let open = if naming::is_for_guest(key) { ThinDisk::for_guest } else { ThinDisk::new };
+        open(&self.pool, VolumeRole::Disk.name(key))
+    }
+
+    pub(crate) fn sync_disk(&self, key: PoolKey) -> SyncDisk {
+        SyncDisk { pool: Arc::clone(&self.pool), key }
+    }
+
+    /// Lists the disks in all folders, as far as they are known without I/O.
+    pub(crate) fn sync_disks(&self) -> Vec<SyncDisk> {
+        let listing = self.pool.cached_listing().unwrap_or_default();
+        let keys = listing.volumes.iter().filter_map(|(name, it)| VolumeRole::Disk.key(name, it));
+        keys.map(|key| self.sync_disk(key)).collect()
     }
 
     fn require_space(&self, data: ByteCount) -> StorageResult<()> {
@@ -95,9 +114,9 @@ impl ThinBackend {
     fn remove_where(&self, select: impl Fn(&str, &ThinVolume) -> bool) -> StorageResult<()> {
         let listing = self.pool.listing()?;
         for (name, disk) in listing.volumes.iter().filter(|(name, it)| select(name, it)) {
-            // An open volume cannot be removed, so it must not lose its snapshots either.
+            // An open volume cannot be removed, so it must not lose its snapshots or its replica either.
             let has_snapshots = listing.volumes.values().any(|it| naming::is_snapshot_of(it, disk));
-            if has_snapshots && self.pool.is_open(name)? {
+            if (has_snapshots || naming::pair(disk).is_some()) && self.pool.is_open(name)? {
                 return Err(StorageError::Refused(format!("{} is in use", self.pool.device(name))));
             }
         }
@@ -111,6 +130,10 @@ impl ThinBackend {
 impl StorageBackend for ThinBackend {
     fn is_shared(&self) -> bool {
         false
+    }
+
+    fn as_thin(&self) -> Option<&ThinBackend> {
+        Some(self)
     }
 
     fn activate(&self, host: ObjectId) -> StorageResult<PoolOwner> {
@@ -193,8 +216,11 @@ impl StorageBackend for ThinBackend {
         observer: &dyn CopyObserver,
     ) -> StorageResult<()> {
         self.require_space(ByteCount::ZERO)?;
-        let own = from.device().and_then(engine::parse_device);
+        let own = from
+            .device()
+            .and_then(|it| mapper::parse_guest_path(it).or_else(|| engine::parse_device(it)));
         if let Some((_, from)) = own.filter(|(location, _)| location == self.pool.location()) {
+            self.pool.check_current(&from)?;
             return self.pool.replace(&VolumeRole::Disk.name(key), true, |listing, name| {
                 let base = naming::base(self.pool.find(listing, &from)?);
                 Ok(cloning(&from, name, naming::with_base(&VolumeRole::Disk.labels(key), base)))
@@ -220,21 +246,7 @@ impl StorageBackend for ThinBackend {
     }
 
     fn rename(&self, from: &PoolKey, to: &PoolKey) -> StorageResult<()> {
-        let (old_name, new_name) = (VolumeRole::Disk.name(from), VolumeRole::Disk.name(to));
-        self.pool.change(|listing| {
-            let old: Labels = self.pool.find(listing, &old_name)?.labels.clone();
-            if listing.volumes.contains_key(&new_name) {
-                return Err(StorageError::Refused(format!("{} exists already", self.disk(to))));
-            }
-            // With both keys, the volume is listed correctly before and after it gets its new name.
-            let new = naming::with_keys(&old, [from, to]);
-            let relabel =
-                (new != old).then(|| ThinStep::Relabel { name: old_name.clone(), old, new });
-            Ok(relabel
-                .into_iter()
-                .chain([ThinStep::Rename { from: old_name, to: new_name }])
-                .collect())
-        })
+        self.pool.change(|listing| renaming(&self.pool, listing, (from, to), false))
     }
 
     fn remove(&self, key: &PoolKey) -> StorageResult<()> {
@@ -298,10 +310,13 @@ pub(crate) fn format(location: &PoolBackend, request: &FormatDrives) -> StorageR
     service::PoolService::default().format(location, request)
 }
 
-/// Returns the disk whose device is `path`, if that is one of NovaCron's volumes.
+/// Returns the disk whose device is `path`, if that is a guest's device for one of NovaCron's volumes.
 pub(super) fn locate(path: &Path) -> Option<DiskLocation> {
-    let (location, name) = engine::parse_device(path)?;
-    Some(DiskLocation::Native(Arc::new(ThinDisk::new(&ThinPoolHandle::of(&location).ok()?, name))))
+    let (location, name) = mapper::parse_guest_path(path)?;
+    Some(DiskLocation::Native(Arc::new(ThinDisk::for_guest(
+        &ThinPoolHandle::of(&location).ok()?,
+        name,
+    ))))
 }
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> StorageError {
@@ -317,12 +332,13 @@ mod tests {
         let [volume_group, thin_pool] = ["my-vg", "data.1"].map(|name| name.parse().unwrap());
         let zfs = PoolBackend::Zfs { dataset: "tank/novacron.vms".to_owned() };
         for location in [PoolBackend::LvmThin { volume_group, thin_pool }, zfs] {
-            let disk =
-                ThinBackend::new(&location).unwrap().locate(&PoolKey::new("vm", "disk.qcow2"));
-            assert_eq!(engine::parse_device(disk.device().unwrap()).unwrap().0, location);
+            let backend = ThinBackend::new(&location).unwrap();
+            let volume = backend.locate(&PoolKey::new("volumes", "a.qcow2"));
+            assert_eq!(engine::parse_device(volume.device().unwrap()).unwrap().0, location);
+            let disk = backend.locate(&PoolKey::new(crate::testing::vm_id(1), "disk.qcow2"));
             assert_eq!(locate(disk.device().unwrap()), Some(disk));
         }
-        for path in ["/dev/sda", "/dev/pve/vm-100-disk-0", "/dev/zvol/tank/vm-100-disk-0"] {
+        for path in ["/dev/sda", "/dev/pve/vm-100-disk-0", "/dev/novacron/zfs/tank/vm-100-disk-0"] {
             assert_eq!(locate(Path::new(path)), None);
         }
     }

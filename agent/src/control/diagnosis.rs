@@ -12,7 +12,7 @@ use novacron_transport::pki::certificate::CertificateError;
 use novacron_transport::web::WebError;
 use novacron_transport::{CloseReason, ConnectError, Identity, LinkEvent, SessionError, renew};
 
-use crate::control::members::own_address;
+use crate::route::own_address;
 
 /// The latest result for each member. Times count from boot.
 #[derive(Debug)]

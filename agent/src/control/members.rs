@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use novacron_protocol::encoding::record;
@@ -110,21 +109,6 @@ impl MembersFile {
     }
 }
 
-/// Returns the local IP address that this host uses to reach the control-plane `members`, or `None`
-/// if there is no route to any of them.
-pub fn own_address(members: impl IntoIterator<Item = SocketAddr>) -> Option<IpAddr> {
-    members.into_iter().find_map(|member| {
-        let any: IpAddr = match member {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        // Connecting a UDP socket performs a route lookup without sending a packet.
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(member).ok()?;
-        Some(socket.local_addr().ok()?.ip().to_canonical())
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,12 +131,6 @@ mod tests {
         let again = MembersFile::open(dir.path()).unwrap();
         assert_eq!(again.window(), ReconnectWindow::for_fleet(500));
         assert_eq!(again.list(), [member(1), member(2)]);
-    }
-
-    #[test]
-    fn own_address_follows_route_to_members() {
-        assert_eq!(own_address(member(1).cluster.literal()), Some(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(own_address(None), None);
     }
 
     #[test]

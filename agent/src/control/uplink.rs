@@ -38,7 +38,6 @@ use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
 use crate::blocking;
-use crate::control::members::own_address;
 use crate::control::rpc::RpcHandler;
 use crate::control::site_peers::SitePeers;
 use crate::control::trust::TrustHandler;
@@ -46,6 +45,7 @@ use crate::disk::{StorageError, StorageResult};
 use crate::host_keys::HostKeys;
 use crate::migration::{MigrationDestination, MigrationSource};
 use crate::replication::{ReplicaSource, ReplicaStore};
+use crate::route::own_address;
 use crate::storage::images::{BlobSource, FetchedChunk, ImageStore, stored_max};
 use crate::transfers::{Transfer, TransferSpec, Transfers};
 
@@ -480,6 +480,7 @@ async fn serve_host(
                 CallRequest::Replica { .. }
                 | CallRequest::ReplicaBase { .. }
                 | CallRequest::ReplicaFile { .. }
+                | CallRequest::ConnectReplica(_)
                 | CallRequest::CommitReplica { .. } => {
                     let peer = |cluster| ReplicaSource::Peer(cluster, host);
                     replica_store

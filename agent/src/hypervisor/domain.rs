@@ -35,6 +35,8 @@ pub struct DomainSpec {
     pub memory: ByteCount,
     /// Maximum memory that the balloon can give the running guest.
     pub memory_max: ByteCount,
+    /// The size to which memory modules can bring the running guest.
+    pub memory_hotplug_max: Option<ByteCount>,
     pub cpu_model: Option<LocalName>,
     /// CPU features to enable on top of a named `cpu_model`.
     pub cpu_features: CpuFeatures,
@@ -141,6 +143,11 @@ pub enum NicLink {
 }
 
 impl DomainSpec {
+    /// Returns the limit for hotplug, unless the guest starts with that much memory.
+    pub(super) fn hotplug_limit(&self) -> Option<ByteCount> {
+        self.memory_hotplug_max.filter(|max| *max > self.memory)
+    }
+
     /// Creates a minimal domain with no disks or NICs.
     pub fn new(vm: VmId, cpus: VcpuCount, memory: ByteCount) -> Self {
         let name = format!("vm-{vm}").parse().expect("`vm-` and a UUID form a valid name");
@@ -156,6 +163,7 @@ impl DomainSpec {
             cpus_max: cpus,
             memory,
             memory_max: memory,
+            memory_hotplug_max: None,
             cpu_model: None,
             cpu_features: CpuFeatures::default(),
             machine: None,

@@ -29,6 +29,8 @@ pub enum DomainType {
     Test,
 }
 
+/// The number of times that memory can be added to a running guest.
+const MEMORY_SLOTS: &str = "16";
 /// XML namespace of NovaCron's element in a domain's metadata.
 pub const NAMESPACE: &str = "https://novacron.dev/domain/1";
 /// Metadata element that holds the domain's spec revision.
@@ -43,6 +45,9 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     xml.leaf("name", &[], spec.name.as_str());
     render_metadata(&mut xml, spec.vm, spec.revision);
     let unit = [("unit", "b")];
+    if let Some(max) = spec.hotplug_limit() {
+        xml.leaf("maxMemory", &[("slots", MEMORY_SLOTS), unit[0]], &max.0.to_string());
+    }
     xml.leaf("memory", &unit, &spec.memory_max.max(spec.memory).0.to_string());
     if spec.memory_max > spec.memory {
         xml.leaf("currentMemory", &unit, &spec.memory.0.to_string());
@@ -201,7 +206,10 @@ fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
             }
         }
         None if domain_type == DomainType::Kvm => xml.open("cpu", &[("mode", "host-model")]),
-        None if spec.platform.topology.is_some() || !spec.binding.nodes.is_empty() => {
+        None if spec.platform.topology.is_some()
+            || !spec.binding.nodes.is_empty()
+            || spec.hotplug_limit().is_some() =>
+        {
             xml.open("cpu", &[]);
         }
         None => return,
@@ -214,6 +222,14 @@ fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
         xml.empty("topology", &[("sockets", &sockets), ("cores", &cores), ("threads", &threads)]);
     }
     spec.binding.render_guest_nodes(xml, spec.memory);
+    if spec.hotplug_limit().is_some() {
+        // libvirt plugs memory only into a NUMA node.
+        let (cpus, memory) =
+            (format!("0-{}", spec.cpus_max.max(spec.cpus).0 - 1), spec.memory.0.to_string());
+        xml.open("numa", &[]);
+        xml.empty("cell", &[("id", "0"), ("cpus", &cpus), ("memory", &memory), ("unit", "b")]);
+        xml.close("numa");
+    }
     xml.close("cpu");
 }
 

@@ -45,6 +45,8 @@ use novacron_protocol::{ByteCount, Generation, LocalName, Name, VcpuCount, VmId}
 use parking_lot::Mutex;
 use stats::StatsRecord;
 use uuid::Uuid;
+use virt::domain::{DomainPausedReason, DomainStateReason};
+use virt::enumutil::Enum;
 use virt::error::{Error, ErrorDomain, ErrorNumber};
 
 use super::block::BlockDriver;
@@ -390,6 +392,17 @@ impl Hypervisor for Libvirt {
         self.call(|connection| {
             connection.complete_start(vm)?;
             connection.resume(vm).inspect(|()| connection.sync_clock(vm))
+        })
+    }
+
+    fn retry_io(&self, vm: VmId) -> HypervisorResult<()> {
+        self.call(|connection| match connection.domain(vm)?.state()? {
+            (_, Enum::Known(DomainStateReason::Paused(why)))
+                if why.is(DomainPausedReason::IOError) =>
+            {
+                connection.resume(vm)
+            }
+            _ => Ok(()),
         })
     }
 

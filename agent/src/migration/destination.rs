@@ -27,6 +27,7 @@ use super::gateway::MigrationGateway;
 use super::snapshots::IncomingSnapshots;
 use super::socket_dir::SocketDir;
 use crate::blocking;
+use crate::disk::StorageResult;
 use crate::hypervisor::incoming::IncomingDomain;
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{HypervisorError, HypervisorResult};
@@ -217,17 +218,14 @@ impl MigrationDestination {
                 }
             }
             CallRequest::GrowDisks { vm, attempt, ref sizes } => {
-                match self.awaited(from(vm, attempt)).await {
-                    Some((desired, gate)) => {
-                        let (vms, sizes) = (self.vms.clone(), sizes.clone());
-                        let grow = move || {
-                            vms.grow_to_rounded_sizes(&desired, &sizes).map_err(io::Error::other)
-                        };
-                        let grown = blocking::run_long(move || gate.write(grow)).await;
-                        done(grown.map_err(io::Error::other).flatten())
-                    }
-                    None => unavailable(UNEXPECTED),
-                }
+                let sizes = sizes.clone();
+                self.change_disks(from(vm, attempt), move |vms, vm| {
+                    vms.grow_to_rounded_sizes(vm, &sizes)
+                })
+                .await
+            }
+            CallRequest::ShareReplica { vm, attempt } if cluster.is_none() => {
+                self.change_disks(from(vm, attempt), VmFiles::share_replica).await
             }
             CallRequest::BandwidthProbe => {
                 while call.body().chunk().await?.is_some() {}
@@ -238,6 +236,20 @@ impl MigrationDestination {
             )),
         };
         call.respond(&response).await
+    }
+
+    /// Applies `change` to the disks of a VM that has yet to arrive.
+    async fn change_disks(
+        &self,
+        from: SourceAttempt,
+        change: impl FnOnce(&VmFiles, &DesiredVm) -> StorageResult<()> + Send + 'static,
+    ) -> CallResponse {
+        let Some((desired, gate)) = self.awaited(from).await else {
+            return unavailable(UNEXPECTED);
+        };
+        let vms = self.vms.clone();
+        let change = move || gate.write(|| change(&vms, &desired).map_err(io::Error::other));
+        done(blocking::run_long(change).await.map_err(io::Error::other).flatten())
     }
 
     async fn prepare(

@@ -70,7 +70,10 @@ impl MigrationSource {
         let memory = ByteCount(touched.unwrap_or_default()).min(desired.spec.memory);
         let (vms, desired) = (self.vms.clone(), desired.clone());
         let disk_bytes = blocking::run(move || {
-            let disks = vms.disks(&desired)?.into_iter().filter(|disk| !disk.backend.is_shared());
+            let disks = vms
+                .disks(&desired)?
+                .into_iter()
+                .filter(|disk| !disk.backend.is_shared() && !desired.migrates_to_replica);
             // All of a block device is read.
             let sizes = disks.map(|it| {
                 it.location().resolve().0.file().map_or_else(|| it.occupied().0, allocated_bytes)

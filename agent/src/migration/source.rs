@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use novacron_agent_core::TaskOutcome;
 use novacron_agent_core::migration::mirror::MirrorLag;
 use novacron_agent_core::migration::source::{
@@ -48,6 +48,7 @@ use crate::hypervisor::migrations::{
 };
 use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{HypervisorError, HypervisorResult};
+use crate::replication::{ReplicaPin, SyncReplicator};
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 use crate::transfers::{TransferSpec, Transfers};
@@ -62,6 +63,7 @@ pub(crate) struct MigrationSource {
     pub(super) images: Arc<ImageStore>,
     migration_cache: MigrationCache,
     multifd: Option<NonZeroU8>,
+    pub(crate) replicas: Option<SyncReplicator>,
     /// Outgoing migrations in progress.
     active: Arc<Mutex<BTreeMap<VmId, OutgoingMigration>>>,
 }
@@ -83,6 +85,9 @@ const DIALS: u32 = 3;
 /// How long the migration source retries a rejected prepare request. The destination rejects the
 /// request until the control plane has told it about the migration.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for the destination to change the volumes of all disks.
+const DISKS_TIMEOUT: Duration = Duration::from_secs(300);
+const REPLICA_LOST: &str = "the connection to the replica was lost";
 /// Delay between prepare requests to the migration destination. A short delay causes no busy loop,
 /// because the destination holds each request for several seconds while it is not ready.
 const PREPARE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -123,7 +128,23 @@ impl MigrationSource {
         multifd: Option<NonZeroU8>,
     ) -> Self {
         let active = Arc::default();
-        Self { workers, links, transfers, vms, images, migration_cache, multifd, active }
+        Self {
+            workers,
+            links,
+            transfers,
+            vms,
+            images,
+            migration_cache,
+            multifd,
+            replicas: None,
+            active,
+        }
+    }
+
+    /// Allows migrations to synchronous replicas.
+    #[must_use]
+    pub(crate) fn with_replicas(self, replicas: SyncReplicator) -> Self {
+        Self { replicas: Some(replicas), ..self }
     }
 
     /// Migrates the VM `desired` to its destination host. If `cancellation` fires before the
@@ -185,13 +206,15 @@ impl MigrationSource {
         let vm = desired.id;
         let mut migration = SourceMigration::new(guest);
         let mut tunnel: Option<(MigrationTunnel, ConvergenceEstimator)> = None;
-        let mut transfer = None;
+        let (mut transfer, mut pin) = (None, None);
         loop {
             if cancellation.is_cancelled() {
                 migration.handle_cancelled();
             }
             match migration.step().clone() {
                 MigrationStep::Recover => {
+                    // QEMU may be waiting for a write that the pin holds.
+                    pin = None;
                     let here = self.workers.call_migration(move |it| it.reclaim(vm, guest));
                     migration.handle_recovered(here.await?);
                 }
@@ -200,9 +223,19 @@ impl MigrationSource {
                     let snapshots = self.workers.call(move |it| vms.undefine_snapshots(vm, it));
                     let snapshots = snapshots.await.map_err(|error| error.to_string());
                     let prepare = Box::pin(async {
-                        let opened = self.open_tunnel(desired, to, &mut transfer).await?;
-                        let sent = self.send_snapshots(desired, to, snapshots?, &opened.0).await;
-                        sent.map(|()| opened).map_err(|why| format!("cannot send snapshots: {why}"))
+                        pin = self.pin_replica(desired).await?;
+                        let open = async {
+                            let opened = self.open_tunnel(desired, to, &mut transfer).await?;
+                            let sent =
+                                self.send_snapshots(desired, to, snapshots?, &opened.0).await;
+                            sent.map(|()| opened)
+                                .map_err(|why| format!("cannot send snapshots: {why}"))
+                        };
+                        // The pin holds the guest's writes from the moment that the replica is lost.
+                        tokio::select! {
+                            opened = open => opened,
+                            Some(()) = OptionFuture::from(pin.as_ref().map(ReplicaPin::lost)) => Err(REPLICA_LOST.to_owned()),
+                        }
                     });
                     match cancellation.run_until_cancelled(prepare).await {
                         None => {}
@@ -215,12 +248,28 @@ impl MigrationSource {
                 }
                 MigrationStep::Send => {
                     let tunnel = tunnel.take().expect("the prepare step precedes the send step");
-                    let sent = self.drive(vm, guest, tunnel, cancellation).await;
+                    // Dropping the tunnel keeps the guest from arriving on a replica that lacks a write.
+                    let sent = tokio::select! {
+                        sent = self.drive(vm, guest, tunnel, cancellation) => sent,
+                        Some(()) = OptionFuture::from(pin.as_ref().map(ReplicaPin::lost)) => {
+                            Err(HypervisorError::Refused(REPLICA_LOST.to_owned()))
+                        }
+                    };
                     migration.handle_sent(sent.map_err(|error| error.to_string()));
                 }
                 MigrationStep::End(end) => return Ok(end),
             }
         }
+    }
+
+    /// Waits until the replica that the destination will use, if any, has every write.
+    async fn pin_replica(&self, desired: &DesiredVm) -> Result<Option<ReplicaPin>, String> {
+        if !desired.migrates_to_replica {
+            return Ok(None);
+        }
+        let replicas = self.replicas.as_ref().ok_or("this host has no synchronous replicas")?;
+        let count = desired.spec.disks.len() + usize::from(desired.boot_disk().is_some());
+        replicas.pin(desired.id, count).await.map(Some)
     }
 
     /// Waits until the migration destination is ready to receive the VM. Then opens the tunnel that
@@ -255,8 +304,14 @@ impl MigrationSource {
         );
         *transfer = announced;
         let offer = response?;
-        if !sizes.is_empty() {
-            grow_destination_disks(
+        if desired.migrates_to_replica {
+            prepare_destination_disks(
+                &session,
+                CallRequest::ShareReplica { vm, attempt: to.attempt },
+            )
+            .await?;
+        } else if !sizes.is_empty() {
+            prepare_destination_disks(
                 &session,
                 CallRequest::GrowDisks { vm, attempt: to.attempt, sizes },
             )
@@ -624,16 +679,16 @@ impl MigrationSource {
     }
 }
 
-async fn grow_destination_disks(session: &Session, request: CallRequest) -> Result<(), String> {
+async fn prepare_destination_disks(session: &Session, request: CallRequest) -> Result<(), String> {
     let sent =
-        session.call_with_body(TrafficClass::Migration, &request, &[][..], PREPARE_TIMEOUT).await;
+        session.call_with_body(TrafficClass::Migration, &request, &[][..], DISKS_TIMEOUT).await;
     let cause = match sent {
         Ok((CallResponse::Done, _)) => return Ok(()),
         Ok((CallResponse::Rejected(rejection), _)) => rejection.to_string(),
         Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(format!("cannot grow the disks on the destination: {cause}"))
+    Err(format!("cannot prepare the disks on the destination: {cause}"))
 }
 
 /// Waits until the migration destination is prepared, which may include downloading the VM's image.

@@ -84,7 +84,7 @@ struct LastReplica {
 
 /// Failure of one replication run.
 #[derive(Debug, thiserror::Error)]
-enum ReplicationError {
+pub(super) enum ReplicationError {
     /// Another operation on the VM took priority.
     #[error("preempted by another operation")]
     Preempted,
@@ -381,7 +381,7 @@ impl ReplicationJob {
     }
 
     fn interval(&self) -> Option<Duration> {
-        self.vm.spec.replicate.map(|interval| interval.0.into())
+        self.vm.spec.replicate?.interval().map(Into::into)
     }
 }
 
@@ -399,7 +399,7 @@ impl Drop for CopyCleanup {
 }
 
 /// Asks the remote host for the age and the point of its disk replica of `vm`.
-async fn request_state(
+pub(super) async fn request_state(
     session: &Session,
     vm: &DesiredVm,
     current: &ReplicatedDisks,
@@ -427,7 +427,7 @@ async fn request_state(
 }
 
 /// Sends one file as a delta against what the replica host has of it, and returns the bytes sent.
-async fn send(
+pub(super) async fn send(
     session: &Session,
     vm: VmId,
     file: &ReplicaFile,
@@ -477,7 +477,7 @@ async fn request_signature(
     BaseSignature::decode(&signature).map_err(failed)
 }
 
-fn truncate_error(mut text: String) -> String {
+pub(super) fn truncate_error(mut text: String) -> String {
     let end = (0..=text.len().min(REPLICA_ERROR_LEN_MAX)).rev();
     let end = end.into_iter().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
     text.truncate(end);

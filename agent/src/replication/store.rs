@@ -18,6 +18,7 @@
 
 mod peer;
 mod promotion;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -49,6 +50,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
+use self::volumes::VOLUME;
 use super::delta;
 use crate::disk::{StorageError, StorageResult, qemu_img, require_space};
 use crate::files::{self, make_dir};
@@ -106,6 +108,10 @@ struct StoreState {
     /// VMs whose replicas lack files, for example because a failover was interrupted while moving
     /// them.
     incomplete: BTreeSet<VmId>,
+    /// The pairs of the disks of each synchronous replica, unless it is being connected again.
+    pairs: BTreeMap<VmId, Vec<ObjectId>>,
+    /// Whether a replica that is no longer needed is waiting to be removed.
+    must_clear: bool,
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
@@ -167,6 +173,10 @@ impl ReplicaStore {
             if !self.state.lock().retaining.is_empty() {
                 let store = self.clone();
                 blocking::run(move || store.retain_pending()).await;
+            }
+            if std::mem::take(&mut self.state.lock().must_clear) {
+                let store = self.clone();
+                blocking::run(move || store.clear()).await;
             }
         }
     }
@@ -246,6 +256,7 @@ impl ReplicaStore {
         let manifest = read(&self.files, vm)?;
         let is_complete =
             manifest.as_ref().map(|manifest| is_complete(&self.files, vm, manifest)).transpose()?;
+        manifest.iter().for_each(|manifest| self.note_pairs(vm, manifest));
         let mut state = self.state.lock();
         state.loaded.insert(vm);
         state.manifests.extend(manifest.map(|manifest| (vm, manifest)));
@@ -272,6 +283,7 @@ impl ReplicaStore {
             let Some(lock) = self.try_lock(vm, |state| !state.needs(vm)) else { continue };
             if let Err(error) = self.move_to_trash(&lock, None, false) {
                 tracing::warn!(%vm, %error, "cannot remove unneeded replica");
+                self.state.lock().must_clear = matches!(error, StorageError::Unavailable(_));
             }
         }
     }
@@ -298,9 +310,17 @@ impl ReplicaStore {
         project: Option<Name>,
         is_kept: bool,
     ) -> StorageResult<()> {
+        if self.is_relied_on(lock.vm) {
+            return Err(StorageError::Unavailable("the VM runs from its replica".to_owned()));
+        }
         let save = || {
             self.apply_patches(lock.vm)?;
             let Some(manifest) = self.manifest(lock.vm)? else { return Ok(()) };
+            let is_kept = self.isolate_volumes(lock.vm, &manifest)? || is_kept;
+            // The disks have become the VM's, and the firmware state alone is of no use.
+            if manifest.volumes().next().is_some() && self.files.replica_disks(lock.vm).is_empty() {
+                return Ok(());
+            }
             // Two hosts can have replicas at the same point.
             let id = derived_id(manifest.point.as_uuid(), &manifest.received_at.0.to_le_bytes());
             let mut part = TrashPart::new(ObjectId::from_uuid(id), TrashKind::Replica);
@@ -316,7 +336,8 @@ impl ReplicaStore {
             }
             saved => saved?,
         }
-        self.remove(lock).map_err(disk)
+        self.remove(lock).map_err(disk)?;
+        self.files.remove_replica_disks(lock.vm, |_| true)
     }
 
     fn remove(&self, ReplicaLock { vm, .. }: &ReplicaLock) -> io::Result<()> {
@@ -327,6 +348,7 @@ impl ReplicaStore {
         }
         let mut state = self.state.lock();
         state.manifests.remove(vm);
+        state.pairs.remove(vm);
         state.incomplete.remove(vm);
         state.forget_gone();
         self.notify(&state);
@@ -341,13 +363,16 @@ impl ReplicaStore {
         mut call: IncomingCall,
     ) -> Result<(), SessionError> {
         let mut request = call.request().clone();
-        let (CallRequest::Replica { vm, .. }
-        | CallRequest::ReplicaBase { vm, .. }
-        | CallRequest::ReplicaFile { vm, .. }
-        | CallRequest::CommitReplica { vm, .. }) = request
-        else {
-            let text = "not a replication request".to_owned();
-            return call.respond(&CallResponse::Rejected(CallRejection::Rejected(text))).await;
+        let vm = match request {
+            CallRequest::Replica { vm, .. }
+            | CallRequest::ReplicaBase { vm, .. }
+            | CallRequest::ReplicaFile { vm, .. }
+            | CallRequest::CommitReplica { vm, .. } => vm,
+            CallRequest::ConnectReplica(ref it) if matches!(host, ReplicaSource::Local(_)) => it.vm,
+            _ => {
+                let text = "not a replication request".to_owned();
+                return call.respond(&CallResponse::Rejected(CallRejection::Rejected(text))).await;
+            }
         };
         let lock = match self.lock_for_host(host, vm) {
             Ok(lock) => lock,
@@ -404,6 +429,9 @@ impl ReplicaStore {
                 })
                 .await
                 .map(|()| CallResponse::Done)
+            }
+            CallRequest::ConnectReplica(request) => {
+                blocking::run(move || store.connect(&request)).await.map(CallResponse::ReplicaPorts)
             }
             CallRequest::Replica { current, .. } => {
                 blocking::run(move || store.begin(vm, &current)).await
@@ -585,6 +613,11 @@ impl ReplicaStore {
         let next = before.as_ref().map_or(1, |manifest| manifest.last_number() + 1);
         let mut numbers = Vec::new();
         for file in files {
+            if self.files.is_volume(file) {
+                self.check_in_sync(vm, file)?;
+                numbers.push((file.clone(), VOLUME));
+                continue;
+            }
             let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
             let new = dir.join(format!("{NEW}.{}", file_name(&file.role)));
             if new.exists() {
@@ -612,6 +645,7 @@ impl ReplicaStore {
             disks,
         };
         self.write_manifest(vm, &manifest).map_err(disk)?;
+        self.note_pairs(vm, &manifest);
         let mut state = self.state.lock();
         state.manifests.insert(vm, manifest.clone());
         state.incomplete.remove(&vm);
@@ -619,13 +653,13 @@ impl ReplicaStore {
         drop(state);
         self.apply_patches(vm)?;
         self.remove_others(vm, &manifest);
-        Ok(())
+        self.tidy_volumes(vm, &manifest)
     }
 
     /// Writes the committed patches of the VM's replica to its disks, and deletes them.
     fn apply_patches(&self, vm: VmId) -> StorageResult<()> {
         let Some(manifest) = self.manifest(vm)? else { return Ok(()) };
-        for (file, number) in &manifest.files {
+        for (file, number) in manifest.files.iter().filter(|(_, number)| *number != VOLUME) {
             let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
             let patch = dir.join(format!("{}.{}", manifest.point, sent_name(file, true)));
             let target = dir.join(numbered(*number, file));
@@ -749,11 +783,17 @@ fn read(files: &VmFiles, vm: VmId) -> StorageResult<Option<ReplicaManifest>> {
 /// Whether all files listed in the manifest exist.
 fn is_complete(files: &VmFiles, vm: VmId, manifest: &ReplicaManifest) -> StorageResult<bool> {
     for (file, number) in &manifest.files {
-        match files.replica_dir(vm, file.pool.as_ref()) {
-            Ok(dir) if dir.join(numbered(*number, file)).exists() => {}
+        let exists = match *number {
+            VOLUME => files.replica_disk(vm, file).and_then(|it| Ok(it.size()?.is_some())),
+            _ => files
+                .replica_dir(vm, file.pool.as_ref())
+                .map(|it| it.join(numbered(*number, file)).exists()),
+        };
+        match exists {
+            Ok(true) => {}
             Err(error @ StorageError::Unavailable(_)) => return Err(error),
             // The replica file is missing, or its storage pool may no longer be configured.
-            Ok(_) | Err(StorageError::Refused(_)) => return Ok(false),
+            Ok(false) | Err(StorageError::Refused(_)) => return Ok(false),
         }
     }
     Ok(true)
@@ -765,7 +805,8 @@ fn sent_name(file: &ReplicaFile, is_patch: bool) -> String {
 }
 
 fn numbered(number: u64, file: &ReplicaFile) -> String {
-    format!("{number}.{}", file_name(&file.role))
+    let name = file_name(&file.role);
+    if number == VOLUME { name } else { format!("{number}.{name}") }
 }
 
 /// Files in `dir` whose names begin with `prefix`, each with the rest of its name.

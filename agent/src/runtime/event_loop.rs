@@ -244,6 +244,7 @@ impl Agent {
         if let Some(vms) = self.stock.sync(self.core.desired(), self.reporter.is_connected()) {
             self.core.handle_stocked(vms);
         }
+        self.core.handle_intact_replicas(clock::since_boot(), &self.replication.intact());
         while let Some(action) = self.core.poll_action() {
             match action {
                 // A proposal can shorten the lease, and make further VMs depend on it.

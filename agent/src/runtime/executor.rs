@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use novacron_agent_core::disks::is_incoming;
 use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
 use novacron_protocol::storage::missing::TPM_STATE;
@@ -209,11 +210,13 @@ impl Executor {
             hypervisor.undefine(vm)
         };
         let (vms, migration_cache) = (self.vms.clone(), self.outbound.migration_cache().clone());
-        let restore_lock = self.restorer.file_lock(vm);
+        let (restore_lock, replica_store) =
+            (self.restorer.file_lock(vm), self.replica_store.clone());
         // Deleting large disks is slow, so it runs without the timeout of hypervisor calls.
         let remove = move || {
             let _files = restore_lock.lock();
             migration_cache.salvage(vm, &vms.partial_disks(&desired));
+            replica_store.keep_as_replica(&desired)?;
             vms.release_retained(&desired)?;
             Ok(vms.remove(vm)?)
         };
@@ -319,7 +322,7 @@ impl Executor {
         let (images, vms, blobs) =
             (Arc::clone(&self.images), self.vms.clone(), Arc::clone(&self.blobs));
         let copier = self.copier.clone();
-        let replica_store = self.replica_store.clone();
+        let (replica_store, sync) = (self.replica_store.clone(), self.outbound.replicas.clone());
         let restored = self.restorer.usable_disks(&desired, cancellation.clone());
         self.calls.spawn(vm, async move {
             let holder = copier.clone();
@@ -366,7 +369,17 @@ impl Executor {
             };
             let prepared = match copied {
                 Ok(TaskOutcome::Done) => {
-                    Box::pin(prepare(&vms, &images, &*blobs, &desired, &cancellation)).await
+                    let opened = match sync.filter(|_| !is_incoming(&desired)) {
+                        Some(sync) => cancellation.run_until_cancelled(sync.opened(vm)).await,
+                        None => Some(Ok(())),
+                    };
+                    match opened {
+                        Some(Ok(())) => {
+                            Box::pin(prepare(&vms, &images, &*blobs, &desired, &cancellation)).await
+                        }
+                        Some(Err(error)) => Err(error),
+                        None => Ok(TaskOutcome::Abandoned),
+                    }
                 }
                 other => other,
             };

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::hypervisor::{HostInfo, HypervisorEvent, HypervisorResult};
 use crate::journal::JournalError;
+use crate::replication::CoreCall;
 use crate::storage::capacity::DiskCapacity;
 use crate::telemetry::collect::AssignedVms;
 
@@ -56,7 +57,7 @@ pub(crate) enum LoopInput {
 /// A function that the event loop calls with the reconciler.
 #[derive(derive_more::Debug)]
 #[debug("ReconcilerCall")]
-pub(crate) struct ReconcilerCall(pub(crate) Box<dyn FnOnce(&mut HostReconciler) + Send>);
+pub(crate) struct ReconcilerCall(pub(crate) CoreCall);
 
 /// Has the event loop run `call`. Returns `None` if the loop has ended.
 pub(super) async fn with_reconciler<T: Send + 'static>(
@@ -67,4 +68,14 @@ pub(super) async fn with_reconciler<T: Send + 'static>(
     let call = ReconcilerCall(Box::new(move |core| drop(result_tx.send(call(core)))));
     inputs_tx.send(LoopInput::Reconciler(call)).await.ok()?;
     result_rx.await.ok()
+}
+
+/// Passes on the calls of a component that does not know the event loop.
+pub(super) async fn forward_calls(
+    mut calls_rx: mpsc::Receiver<CoreCall>,
+    inputs_tx: mpsc::Sender<LoopInput>,
+) {
+    while let Some(call) = calls_rx.recv().await {
+        let _ = inputs_tx.send(LoopInput::Reconciler(ReconcilerCall(call))).await;
+    }
 }

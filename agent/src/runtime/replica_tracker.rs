@@ -2,6 +2,7 @@
 //! collects the status of replicas for the leader.
 
 use novacron_agent_core::HostReconciler;
+use novacron_protocol::VmId;
 use novacron_protocol::storage::replica::{DesiredReplica, ObservedReplica, ReplicationSide};
 use novacron_protocol::wire::desired::DesiredVersion;
 use tokio::sync::watch;
@@ -17,6 +18,9 @@ pub(super) struct ReplicationTracker {
     jobs_tx: watch::Sender<ReplicationJobs>,
     replicas_rx: watch::Receiver<ReplicaTimes>,
     statuses_rx: watch::Receiver<SenderStatuses>,
+    /// The VMs with a synchronous replica, and the statuses of those.
+    sync_vms_tx: watch::Sender<Vec<VmId>>,
+    sync_statuses_rx: watch::Receiver<SenderStatuses>,
     /// Value of [`HostReconciler::report_version`] when the list of VMs to replicate was last
     /// built. A different value means that VM states may have changed, so the list must be rebuilt.
     version: Option<u64>,
@@ -29,6 +33,10 @@ impl ReplicationTracker {
         replica_store: ReplicaStore,
         jobs_tx: watch::Sender<ReplicationJobs>,
         statuses_rx: watch::Receiver<SenderStatuses>,
+        (sync_vms_tx, sync_statuses_rx): (
+            watch::Sender<Vec<VmId>>,
+            watch::Receiver<SenderStatuses>,
+        ),
     ) -> Self {
         let replicas_rx = replica_store.watch();
         let (version, synced) = (None, None);
@@ -37,6 +45,8 @@ impl ReplicationTracker {
             jobs_tx,
             replicas_rx,
             statuses_rx,
+            sync_vms_tx,
+            sync_statuses_rx,
             version,
             synced,
             observed: Vec::new(),
@@ -51,6 +61,8 @@ impl ReplicationTracker {
         if is_new {
             self.synced = Some(desired.version());
             self.replica_store.handle_desired(desired);
+            let synchronous = desired.vms.iter().filter(|vm| vm.spec.is_synchronous());
+            watched::publish(&self.sync_vms_tx, synchronous.map(|vm| vm.id).collect());
         }
         if self.version != Some(core.report_version()) {
             self.version = Some(core.report_version());
@@ -62,19 +74,30 @@ impl ReplicationTracker {
         if is_new
             || has_changed(self.replicas_rx.has_changed())
             || has_changed(self.statuses_rx.has_changed())
+            || has_changed(self.sync_statuses_rx.has_changed())
         {
-            let (stored, sent) =
-                (self.replicas_rx.borrow_and_update(), self.statuses_rx.borrow_and_update());
+            let (stored, mut sent) = (
+                self.replicas_rx.borrow_and_update(),
+                self.statuses_rx.borrow_and_update().clone(),
+            );
+            sent.extend(self.sync_statuses_rx.borrow_and_update().clone());
             self.observed = observed(&desired.replicas, &stored, &sent);
         }
         &self.observed
+    }
+
+    /// See [`ReplicaStore::intact`].
+    pub(super) fn intact(&self) -> std::collections::BTreeMap<VmId, bool> {
+        self.replica_store.intact()
     }
 
     /// Completes when the replica status changes.
     pub(super) async fn changed(&self) {
         let (mut replicas_rx, mut statuses_rx) =
             (self.replicas_rx.clone(), self.statuses_rx.clone());
+        let mut sync_statuses_rx = self.sync_statuses_rx.clone();
         tokio::select! {
+            Ok(()) = sync_statuses_rx.changed() => {}
             Ok(()) = replicas_rx.changed() => {}
             Ok(()) = statuses_rx.changed() => {}
             else => std::future::pending().await,
@@ -85,7 +108,7 @@ impl ReplicationTracker {
 /// Builds the disk replication job for `replica`. Returns `None` unless this host is the sender,
 /// has the VM and has finished creating or changing its disks.
 fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
-    let (vm, state) = core.vm(replica.vm)?;
+    let (vm, state) = core.vm(replica.vm).filter(|(vm, _)| !vm.spec.is_synchronous())?;
     let (to, address, cluster, request) = match replica.side {
         ReplicationSide::Sender { to, address } if core.is_shutting_down() && state.is_halted() => {
             (to, address, None, ReplicationJob::AT_SHUTDOWN)

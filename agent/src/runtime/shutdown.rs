@@ -32,6 +32,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The handles with which a stopping agent takes its guests down.
 pub(super) struct ShutdownDriver {
+    pub(super) replica_store: crate::replication::ReplicaStore,
     pub(super) inputs_tx: mpsc::Sender<LoopInput>,
     pub(super) links: Arc<Links>,
     pub(super) jobs_rx: watch::Receiver<ReplicationJobs>,
@@ -78,6 +79,8 @@ impl ShutdownDriver {
         if timeout(REPLICAS_TIMEOUT, self.await_replicas()).await.is_err() {
             tracing::warn!("cannot update all replicas before the host shuts down");
         }
+        let store = self.replica_store.clone();
+        let _ = timeout(SITE_TIMEOUT, crate::blocking::run_long(move || store.leave())).await;
     }
 
     /// Returns whether all guests have stopped or left.

@@ -19,6 +19,7 @@ mod restored;
 mod saved_snapshots;
 mod scratch;
 mod shared;
+mod synced;
 mod trashed;
 mod undelete;
 
@@ -142,7 +143,7 @@ impl VmFiles {
 
     /// Checks that the VM's storage pools are mounted and adds them to the VM's `pools` file. Call
     /// this before creating disks, because later lookups search only the pools in that file.
-    fn register_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
+    pub(crate) fn register_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let pools = pools_in(vm);
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
             self.dirs.require(pool)?;
@@ -213,6 +214,7 @@ impl VmFiles {
             hardware_version: vm.hardware_version(),
             cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
             memory_max: spec.memory_limit(),
+            memory_hotplug_max: spec.memory_hotplug_max,
             cpu_model: pin.map(|pin| &pin.cpu_model).or(spec.cpu_model.as_ref()).cloned(),
             cpu_features: pin.map(|pin| pin.cpu_features).unwrap_or_default(),
             machine: pin.map(|pin| &pin.machine).or(spec.machine.as_ref()).cloned(),
@@ -285,7 +287,7 @@ impl VmFiles {
         if vm.boot_disk().is_some() {
             let (location, format) =
                 self.disk(vm.id, None, root.pool.as_ref())?.location().resolve();
-            let is_shared = self.dirs.is_shared(root.pool.as_ref());
+            let is_shared = vm.migrates_to_replica || self.dirs.is_shared(root.pool.as_ref());
             let own = DomainDisk { format, is_shared, ..DomainDisk::writable(location) };
             disks.push(DomainDisk {
                 bus: root.bus.unwrap_or(default_bus),
@@ -303,7 +305,7 @@ impl VmFiles {
             let own = DomainDisk {
                 format,
                 is_linked: location != stored,
-                is_shared: self.dirs.is_shared(disk.pool.as_ref()),
+                is_shared: vm.migrates_to_replica || self.dirs.is_shared(disk.pool.as_ref()),
                 ..DomainDisk::writable(location)
             };
             let (name, size) = (Some(disk.name.clone()), Some(disk.size));

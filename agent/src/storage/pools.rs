@@ -19,7 +19,7 @@ pub(crate) use identity::{PoolFault, token_key};
 use nfs::NfsMount;
 use novacron_protocol::storage::drive::FormatDrives;
 use novacron_protocol::storage::pool::{
-    DesiredPool, DiskCache, LockSupport, PoolFeature, PoolSpace,
+    DesiredPool, DiskCache, LockSupport, PoolFeature, PoolHealth, PoolSpace,
 };
 use novacron_protocol::{Name, ObjectId};
 use parking_lot::Mutex;
@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::backend::directory::DirectoryBackend;
+use crate::backend::thin::SyncDisk;
 use crate::backend::{self, PoolDisk, PoolKey, StorageBackend};
 use crate::blocking;
 use crate::disk::progress::RunningCopies;
@@ -194,6 +195,27 @@ impl StoragePools {
             Some((name, pool.backend.as_ref().ok()?.space().ok()?))
         };
         usable.into_iter().filter_map(space).collect()
+    }
+
+    /// Whether `pool` is an LVM or ZFS pool. Does no I/O.
+    pub(crate) fn is_thin(&self, pool: Option<&Name>) -> bool {
+        let pool = pool.and_then(|name| self.get(name).ok());
+        pool.is_some_and(|it| it.desired.backend.supports(PoolFeature::SyncReplicas))
+    }
+
+    /// Lists the disks of all LVM and ZFS pools whose folder `is_wanted`, each with its pool. Does no I/O.
+    pub(crate) fn sync_disks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(Name, SyncDisk)> {
+        let pools = self.pools.lock().clone();
+        // The pool of another installation keeps its disks.
+        let own = pools.iter().filter(|(_, it)| {
+            it.checked.lock().as_ref().is_some_and(|it| {
+                it.as_ref().map_or_else(|fault| fault.health != PoolHealth::Mismatched, |_| true)
+            })
+        });
+        let thin = own.filter_map(|(name, it)| Some((name, it.backend.as_ref().ok()?.as_thin()?)));
+        let all = thin
+            .flat_map(|(name, it)| it.sync_disks().into_iter().map(|disk| (name.clone(), disk)));
+        all.filter(|(_, disk)| is_wanted(&disk.key.folder)).collect()
     }
 
     /// Makes the storage of a pool from drives.

@@ -94,6 +94,9 @@ impl VolumeStore {
         (vm, name): (&Name, &str),
     ) -> StorageResult<()> {
         let key = PoolKey::new(DIR, file_name(id, &name_of(vm, name), project));
+        if let Some(thin) = disk.backend.as_thin() {
+            thin.sync_disk(disk.key.clone()).check_current()?;
+        }
         disk.backend.rename(&disk.key, &key)?;
         self.handle_change(disk.pool.as_ref(), Some(id));
         Ok(())

@@ -94,6 +94,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         retention: DiskRetention::DetachedOnly,
         trash: None,
         ports: Vec::new(),
+        migrates_to_replica: false,
         cluster_move: None,
         claim: None,
         failover: None,

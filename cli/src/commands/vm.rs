@@ -18,6 +18,7 @@ mod nic;
 mod port_forward;
 mod recover;
 mod rename;
+mod replicate;
 mod screenshot;
 mod snapshot;
 pub(crate) mod spec_file;
@@ -268,6 +269,14 @@ pub(crate) enum VmCommand {
     #[command(after_help = "Examples:
   novacron vm boot-order web1 cdrom disk")]
     BootOrder(hardware::BootOrderArgs),
+    /// Keep a replica of a VM's disks on another host, or stop doing so
+    ///
+    /// `sync` needs all disks in LVM or ZFS pools. A running VM is not restarted.
+    #[command(after_help = "Examples:
+  novacron vm replicate db1 sync --ha
+  novacron vm replicate web1 15m
+  novacron vm replicate web1 off")]
+    Replicate(replicate::ReplicateArgs),
     /// Protect a VM against deletion
     Protect {
         /// Name or ID of the VM
@@ -422,6 +431,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
     match command {
         VmCommand::Create(args) => create::run(invocation, &args),
         VmCommand::Edit(edit) => edit::edit(invocation, &edit),
+        VmCommand::Replicate(args) => replicate::run(invocation, &args),
         VmCommand::Protect { vm, detach } => edit::protect(invocation, &vm, true, detach),
         VmCommand::Unprotect { vm, detach } => edit::protect(invocation, &vm, false, detach),
         VmCommand::Plan { file } => edit::apply(invocation, &file, true, Detach::default()),

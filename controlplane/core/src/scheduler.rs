@@ -75,7 +75,10 @@ pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
     let forecasts = Forecasts::default();
     let scorer = HostScorer::new(state, &forecasts, vm);
     let takes = |host: &Host| reasons_against_move_with(state, vm, host, &scorer.rules).is_empty();
-    search::best(state, &scorer, takes)
+    // A migration to a synchronous replica copies no disk.
+    let replica = vm.status.replicas.current().filter(|_| vm.spec.is_synchronous());
+    let replica = replica.and_then(|it| state.host(it.host)).filter(|it| takes(it));
+    replica.map(|it| it.meta.id).or_else(|| search::best(state, &scorer, takes))
 }
 
 /// Chooses a replica host for `vm`. Prefers hosts that meet its hard rules, then the current

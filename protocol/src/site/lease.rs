@@ -86,6 +86,18 @@ pub fn voter_timeout(duration: Millis) -> Duration {
     Duration::from(duration) / 4
 }
 
+/// Returns the time for which a synchronous replica can be promoted on the word of a BMC, after it was
+/// last seen connected. The BMC is first asked after a lease of `duration`.
+pub fn bmc_window(duration: Millis) -> Duration {
+    Duration::from(duration) + Duration::from_secs(10)
+}
+
+/// Returns the time after which a host that has lost a synchronous replica knows that its
+/// [`bmc_window`] has closed. The other host notices the loss within [`voter_timeout`] and two pings.
+pub fn bmc_hold(duration: Millis) -> Duration {
+    bmc_window(duration) + 2 * voter_timeout(duration) + Duration::from_secs(3)
+}
+
 impl VmSpec {
     /// Whether the VM starts only while its host holds a lease. It also stops when the lease
     /// expires, unless its storage fences.

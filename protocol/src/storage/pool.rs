@@ -53,8 +53,10 @@ pub enum PoolBackend {
 pub enum PoolFeature {
     #[strum(to_string = "Migration copies no disk, and failover needs no replica")]
     Sharing,
-    #[strum(to_string = "Replicas on other hosts")]
+    #[strum(to_string = "Periodic replicas on other hosts")]
     Replicas,
+    #[strum(to_string = "Synchronous replicas")]
+    SyncReplicas,
     #[strum(to_string = "Encryption")]
     Encryption,
     #[strum(to_string = "Snapshots include the memory")]
@@ -73,13 +75,17 @@ impl PoolBackend {
     pub const fn supports(&self, feature: PoolFeature) -> bool {
         use PoolFeature as F;
         match self {
-            Self::LocalDirectory { .. } => !matches!(feature, F::Sharing | F::InstantClones),
+            Self::LocalDirectory { .. } => {
+                !matches!(feature, F::Sharing | F::SyncReplicas | F::InstantClones)
+            }
             Self::SharedDirectory { .. } => matches!(
                 feature,
                 F::Sharing | F::MemorySnapshots | F::MigratingSnapshots | F::PersistentBitmaps
             ),
             Self::Rbd { .. } => matches!(feature, F::Sharing | F::MigratingSnapshots),
-            Self::LvmThin { .. } | Self::Zfs { .. } => matches!(feature, F::InstantClones),
+            Self::LvmThin { .. } | Self::Zfs { .. } => {
+                matches!(feature, F::SyncReplicas | F::InstantClones)
+            }
         }
     }
 

@@ -4,7 +4,8 @@
 //! transfer the data directly ([`wire::call`](crate::wire::call)) and report the result.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::str::FromStr;
 
 use bincode::{Decode, Encode};
@@ -17,9 +18,57 @@ use crate::{
     ByteCount, ClusterId, Digest, HostId, Millis, Name, ObjectId, OperationId, Timestamp, VmId,
 };
 
-/// Interval between two replications of a VM's disks, written like `15m`.
+/// The TCP ports of synchronous replicas. A host uses one for each disk that it sends or stores.
+pub const SYNC_PORTS: Range<u16> = 21_000..22_000;
+
+/// When a VM's writes reach its replica, written like `15m` or `sync`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, derive_more::Display)]
-pub struct ReplicationInterval(pub Millis);
+pub enum Replication {
+    /// Copies of the disks are sent at this interval.
+    Every(Millis),
+    /// A write completes when both hosts have it.
+    #[display("sync")]
+    Sync,
+}
+
+impl Replication {
+    pub const fn interval(self) -> Option<Millis> {
+        match self {
+            Self::Every(interval) => Some(interval),
+            Self::Sync => None,
+        }
+    }
+}
+
+/// A request to the host of a synchronous replica to connect its copies of `disks`.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, derive_more::Debug)]
+#[debug("ReplicaConnection({vm})")]
+pub struct ReplicaConnection {
+    pub vm: VmId,
+    /// The addresses of the caller and the callee.
+    pub addresses: (IpAddr, IpAddr),
+    /// A new random key, with which the two kernels authenticate each other.
+    pub secret: u128,
+    /// The time without an answer after which a connection counts as lost.
+    pub timeout: Millis,
+    /// Whether the caller may have writes that the replica lacks. Its disks then win.
+    pub has_diverged: bool,
+    /// At most `REPLICA_FILES_MAX`.
+    pub disks: Vec<ReplicaDisk>,
+}
+
+/// One disk of a [`ReplicaConnection`].
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct ReplicaDisk {
+    pub file: ReplicaFile,
+    pub size: ByteCount,
+    /// Two copies with the same id know which of their blocks differ.
+    pub pair: ObjectId,
+    /// The caller's port, one of [`SYNC_PORTS`].
+    pub port: u16,
+    /// Whether the copy must forget what it knows about the differences, and compare all blocks.
+    pub restarts: bool,
+}
 
 /// Tells a host whether it sends or stores the disk replica of one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
@@ -159,15 +208,15 @@ impl ReplicaFileRole {
     }
 }
 
-impl FromStr for ReplicationInterval {
+impl FromStr for Replication {
     type Err = DurationError;
 
     fn from_str(text: &str) -> Result<Self, DurationError> {
-        text.parse().map(Self)
+        if text == "sync" { Ok(Self::Sync) } else { text.parse().map(Self::Every) }
     }
 }
 
-serde_as_text!(ReplicationInterval);
+serde_as_text!(Replication);
 
 #[cfg(test)]
 mod tests {

@@ -16,7 +16,7 @@ pub struct Bound {
     /// Whether a text must not contain control characters.
     pub is_printable: bool,
     /// A regular expression for the whole text. This and the following keywords of JSON Schema only
-    /// describe what the field's parser accepts.
+    /// describe what the field's parser accepts. For a duration, it matches the other allowed words.
     pub pattern: Option<&'static str>,
     pub format: Option<&'static str>,
     /// A regular expression for the keys of a map.

@@ -77,7 +77,9 @@ impl VmSpec {
     }
 
     fn round_sizes(&mut self) {
-        for size in self.memory_max.iter_mut().chain([&mut self.memory]) {
+        for size in
+            self.memory_max.iter_mut().chain(&mut self.memory_hotplug_max).chain([&mut self.memory])
+        {
             *size = size.round_up(MEMORY_UNIT);
         }
         for size in self.disks.iter_mut().map(|disk| &mut disk.size).chain(&mut self.disk) {

@@ -21,8 +21,11 @@ use crate::scheduling::dedicated::DedicatedResources;
 use crate::scheduling::rules::PlacementRules;
 use crate::storage::missing::DiskIds;
 use crate::storage::pool::DiskCache;
-use crate::storage::replica::{ReplicatedDisks, ReplicationInterval};
+use crate::storage::replica::{ReplicatedDisks, Replication};
 use crate::{Bounded as _, ByteCount, ImageId, Labels, LocalName, SpecError, VcpuCount};
+
+/// The unit in which Linux on x86-64 and ARM brings hot-plugged memory online.
+pub const MEMORY_BLOCK: ByteCount = ByteCount::mib(128);
 
 sparse_struct! {
     defaults = VmSpec::new(VcpuCount(0), ByteCount::ZERO, None);
@@ -63,6 +66,10 @@ sparse_struct! {
         /// `memory`.
         #[serde(default)]
         pub memory_max: Option<ByteCount>,
+        /// Maximum memory for hotplug, which is not reserved on the host. `memory` must then be a
+        /// multiple of 128 MiB.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub memory_hotplug_max: Option<ByteCount>,
         /// QEMU CPU model, such as `Skylake-Server`, or `host-model` or `host-passthrough`.
         /// Defaults to the best CPU that the cluster's hosts share when the VM is placed.
         #[serde(default)]
@@ -150,11 +157,11 @@ sparse_struct! {
         /// `restore` starts it from its latest backup.
         #[serde(default)]
         pub ha: HaPolicy,
-        /// Interval at which point-in-time copies of the disks are sent to another host. On
-        /// failover the VM starts only on that host, from the latest replica.
+        /// Interval at which point-in-time copies of the disks are sent to another host, or `sync`
+        /// to write to both hosts at once. On failover the VM starts only on that host, from the replica.
         #[serde(default)]
         #[schema(value_type = Option<String>, example = "15m")]
-        pub replicate: Option<ReplicationInterval>,
+        pub replicate: Option<Replication>,
         /// Recovery point objective: an alert fires if the latest backup is older than this.
         #[serde(default)]
         #[schema(value_type = Option<String>, example = "26h")]
@@ -197,6 +204,11 @@ pub enum ChangeEffect {
 }
 
 impl VmSpec {
+    /// Whether the VM has a synchronous replica.
+    pub fn is_synchronous(&self) -> bool {
+        self.replicate == Some(Replication::Sync)
+    }
+
     /// Creates a spec with defaults for all other fields.
     pub fn new(cpus: VcpuCount, memory: ByteCount, image: impl Into<Option<ImageId>>) -> Self {
         Self {
@@ -210,6 +222,7 @@ impl VmSpec {
             placement: PlacementRules::default(),
             cpus_max: None,
             memory_max: None,
+            memory_hotplug_max: None,
             cpu_model: None,
             machine: None,
             firmware: Firmware::default(),
@@ -259,6 +272,23 @@ impl VmSpec {
         }
         if self.memory_max.is_some_and(|max| max < self.memory) {
             errors.push("memory_max", format!("must be at least `memory`, {}", self.memory));
+        }
+        if let Some(max) = self.memory_hotplug_max {
+            if max < self.memory {
+                errors.push(
+                    "memory_hotplug_max",
+                    format!("must be at least `memory`, {}", self.memory),
+                );
+            }
+            if self.memory_max.is_some() || self.dedicated.has_pooled() {
+                errors.push(
+                    "memory_hotplug_max",
+                    "cannot be combined with `memory_max` or dedicated resources",
+                );
+            }
+            if self.memory.round_up(MEMORY_BLOCK) != self.memory {
+                errors.push("memory", format!("must be a multiple of {MEMORY_BLOCK} for hotplug"));
+            }
         }
         if self.start_delay_s > 0 && self.start_order.is_none() {
             errors.push("start_delay_s", "needs a start_order");
@@ -549,7 +579,8 @@ impl VmSpec {
 
     /// Returns whether this spec exceeds the hotplug limits of a guest started with `before`.
     pub fn exceeds_hotplug_limits(&self, before: &Self) -> bool {
-        self.cpus > before.cpus_max.unwrap_or(before.cpus) || self.memory > before.memory_limit()
+        self.cpus > before.cpus_max.unwrap_or(before.cpus)
+            || self.memory > before.memory_hotplug_max.unwrap_or(before.memory_limit())
     }
 
     /// Returns whether this spec needs other dedicated resources than `before`.

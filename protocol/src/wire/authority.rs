@@ -74,11 +74,11 @@ authority! {
         Relay => Members, "Encrypted packets to and from a host to which it migrates or replicates a VM";
         UnlockKey => Hosts, "The key that unlocks it, which the other hosts of its site keep";
         ScheduleRuns => Members, "The scheduled runs of VMs that have been on it";
-        PrepareMigration | ConfirmMigration | ConsoleHistory | Nvram | GrowDisks | SnapshotData | MigrationCache | CacheExtension
+        PrepareMigration | ConfirmMigration | ConsoleHistory | Nvram | GrowDisks | ShareReplica | SnapshotData | MigrationCache | CacheExtension
             | MemoryConsumed | MultifdConsumed | AwaitTransfer => Hosts, "The VM that it is migrating to that host";
         MigrationSocket | DeduplicatedSocket => Hosts,
             "The disks, memory and virtual hardware of the VM that it is migrating to that host";
-        Replica | ReplicaBase | ReplicaFile | CommitReplica => Hosts, "The replica that it sends to that host";
+        Replica | ReplicaBase | ReplicaFile | CommitReplica | ConnectReplica => Hosts, "The replica that it sends to that host";
         ImageChunk => Hosts, "An image file whose digest it knows";
         ShareUplink => Hosts, "An entry in the queue of that host's uplink, and the rate that it gets there";
         BandwidthProbe => Hosts, "Nothing; the data is discarded";

@@ -230,6 +230,11 @@ pub enum CallRequest {
     /// Asks the migration destination to grow the disks that are larger than their spec says, because
     /// a pool has rounded their size up. The root disk has no name.
     GrowDisks { vm: VmId, attempt: u32, sizes: Vec<(Option<crate::Name>, crate::ByteCount)> },
+    /// Asks the host of a synchronous replica to wait for the caller's connections. The response is
+    /// `ReplicaPorts`.
+    ConnectReplica(Box<crate::storage::replica::ReplicaConnection>),
+    /// Asks the migration destination to open its synchronous replica as the VM's disks.
+    ShareReplica { vm: VmId, attempt: u32 },
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -330,6 +335,8 @@ pub enum CallResponse {
     SiteQueue(SiteQueue),
     /// The response to [`CallRequest::Drives`].
     Drives(Box<crate::storage::drive::HostDrives>),
+    /// The callee's port for each disk of [`CallRequest::ConnectReplica`].
+    ReplicaPorts(Vec<u16>),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -74,6 +74,9 @@ pub struct DesiredVm {
     pub media: Vec<ImageBoot>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub migration_role: MigrationRole,
+    /// Whether the migration's destination has the VM's synchronous replica, so that no disk is copied.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub migrates_to_replica: bool,
     /// The latest action, such as a reset or snapshot, that was requested for the VM. The agent
     /// runs it at most once.
     #[serde(default, skip_serializing_if = "is_default")]

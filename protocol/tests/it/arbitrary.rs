@@ -9,7 +9,7 @@ use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile};
 use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::pool::DiskCache;
-use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval};
+use novacron_protocol::storage::replica::{DesiredReplica, Replication};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
@@ -328,7 +328,7 @@ fn spec() -> impl Strategy<Value = VmSpec> {
     let machine = (option::of(any::<u32>()), option::of(local_name()), option::of(local_name()));
     let platform = (one_of(samples::firmware()), one_of(samples::display()));
     let devices = (data_disk(), vec(data_disk(), 0..3), vec(nic(), 0..3), cloud_init());
-    let every = option::of(number(Millis).prop_map(ReplicationInterval));
+    let every = option::of(number(Millis).prop_map(Replication::Every));
     let on_drift = one_of(samples::vm_spec()).prop_map(|spec| spec.on_drift);
     let policies =
         (any::<u8>(), one_of(samples::on_disconnect()), one_of(samples::ha()), every, on_drift);
@@ -347,6 +347,7 @@ fn spec() -> impl Strategy<Value = VmSpec> {
                 host_labels,
                 cpus_max: machine.0.map(VcpuCount),
                 memory_max: sizes.3,
+                memory_hotplug_max: sizes.3,
                 cpu_model: machine.1,
                 machine: machine.2,
                 firmware,
@@ -429,6 +430,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             origin,
             retention,
             ports: Vec::new(),
+            migrates_to_replica: false,
             cluster_move: None,
             claim: None,
             failover: None,

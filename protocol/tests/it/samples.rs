@@ -627,6 +627,8 @@ samples!(request: CallRequest {
             erase: vec!["S123".to_owned()],
             offered: Vec::new(),
         })),
+    "connect-replica": CallRequest::ConnectReplica(_) => CallRequest::ConnectReplica(values::replica_connection().into()),
+    "share-replica": CallRequest::ShareReplica { .. } => CallRequest::ShareReplica { vm: vm(), attempt: 3 },
     "grow-disks": CallRequest::GrowDisks { .. } =>
         CallRequest::GrowDisks { vm: vm(), attempt: 3, sizes: vec![(None, ByteCount::mib(4))] },
     "relayed": CallRequest::Relayed => CallRequest::Relayed,
@@ -808,6 +810,7 @@ samples!(response: CallResponse {
         addresses: vec![[192, 0, 2, 1].into()],
     }),
     "site-queue": CallResponse::SiteQueue(_) => CallResponse::SiteQueue(Default::default()),
+    "replica-ports": CallResponse::ReplicaPorts(_) => CallResponse::ReplicaPorts(vec![21_001]),
     "drives": CallResponse::Drives(_) => CallResponse::Drives(Box::default()),
     "not-connected": CallResponse::NotConnected => CallResponse::NotConnected,
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,

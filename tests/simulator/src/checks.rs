@@ -51,6 +51,7 @@ pub enum Invariant {
     NoUnrequestedStop,
     LastCopyIsKept,
     NoSilentRollback,
+    NoStalePromotion,
     ReportsAreTrue,
     OperationsEnd,
     MembersCanRead,
@@ -97,6 +98,9 @@ impl Invariant {
             Self::LastCopyIsKept => "the only copy of a disk is deleted only on request",
             Self::NoSilentRollback => {
                 "a guest runs on older data only after a request or a failover"
+            }
+            Self::NoStalePromotion => {
+                "a site promotes a synchronous replica only if it has every write"
             }
             Self::ReportsAreTrue => "what is reported as complete, synced or protected is so",
             Self::OperationsEnd => "every accepted operation ends",

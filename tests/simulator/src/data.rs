@@ -14,6 +14,7 @@ mod host;
 mod ledger;
 mod operator;
 mod repository;
+mod sync;
 
 use std::time::Duration;
 
@@ -105,6 +106,7 @@ impl DataWorld {
         {
             self.ledger.now = at;
             self.finish(node, incarnation, work);
+            self.check_takeovers(node)?;
             self.check_erased()?;
         }
         self.ledger.now = next;
@@ -154,6 +156,7 @@ impl DataWorld {
     }
 
     fn turn_agent(&mut self, node: usize) {
+        self.report_intact(node);
         let (now, host) = (self.ledger.now, &mut self.hosts[node]);
         let (turn, from, is_cut_off) = (host.turn(now), host.machine.id, host.is_cut_off);
         for (takes, work) in turn.started {

@@ -128,6 +128,13 @@ impl Machine {
         }
     }
 
+    /// Gives the host a local pool with plenty of space.
+    pub fn add_pool(&mut self, name: novacron_protocol::Name) {
+        let capacity =
+            novacron_protocol::host::PoolCapacity { file_system: 1, disk: ByteCount::tib(1) };
+        self.inventory.pools.insert(name, capacity);
+    }
+
     pub fn runs(&self) -> bool {
         self.agent.is_some()
     }

@@ -1,4 +1,4 @@
-//! Decides when replication and backups may read a VM's disks.
+//! Decides when replication, backups and a paused guest may use a VM's disks.
 
 use novacron_protocol::VmId;
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, TargetState};
@@ -32,6 +32,14 @@ impl HostReconciler {
         self.may_replicate(vm)
             && self.vm(vm).is_some_and(|(vm, _)| vm.disk_move.is_none())
             && !self.may_have_failed_over(vm)
+    }
+
+    /// Lists the guests that the hypervisor has paused, and that should run and are certain to belong here.
+    pub fn blocked_guests(&self) -> Vec<VmId> {
+        let is_wanted =
+            |vm: &DesiredVm| vm.target == TargetState::Running && self.may_back_up(vm.id);
+        let blocked = self.vms().filter(|(vm, phase)| *phase == VmPhase::Blocked && is_wanted(vm));
+        blocked.map(|(vm, _)| vm.id).collect()
     }
 
     /// Whether the VM may have failed over, which would make its disks on this host stale.

@@ -12,7 +12,7 @@ use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::wire::site::{EventNumber, SiteEventKind, SiteMessage, SiteReport};
 use novacron_protocol::{Generation, HostId, Timestamp, VmId};
 
-use super::{HostReconciler, takeover};
+use super::{HostReconciler, SentReplicas, takeover};
 use crate::desired::{DesiredRejection, contains_vm};
 use crate::site::{ClaimObstacle, HeldLease, LocalVms, SiteMember, TakeoverRejection, assigned_vm};
 use crate::vm::Retraction;
@@ -212,6 +212,7 @@ impl HostReconciler {
         let now = self.poller.now();
         if self.site_version != Some(self.version) {
             self.note_ready_disks();
+            self.review_sync_replicas();
             self.site.handle_vms(self.local_vms());
         }
         if self.site.is_due(now) {
@@ -300,6 +301,7 @@ impl HostReconciler {
     pub(super) fn review_leases(&mut self) {
         let (now, lease) = (self.poller.now(), self.site.lease());
         let (mut ends, mut fenced) = (None, Vec::new());
+        self.review_sync_replicas();
         for entry in self.vms.values_mut() {
             let (vm, phase) = (Arc::clone(entry.reconciler.desired()), entry.reconciler.state());
             let by_lease = needs_lease(&self.desired, &self.site, &vm)
@@ -328,7 +330,8 @@ impl HostReconciler {
             let may_be_taken = vm.failover.is_some()
                 || (vm.spec.ha.fails_over() && self.site.has_unverified_vms());
             let awaits_standby = may_be_taken && !self.site.is_confirmed();
-            let is_obsolete = |offered| !may_be_claimed(&vm) || offered < released_at(&vm);
+            let is_obsolete =
+                |offered| !may_be_claimed(&vm, &self.sent_replicas) || offered < released_at(&vm);
             let awaits_retraction =
                 self.site.oldest_offer(vm.id, vm.epoch).is_some_and(is_obsolete);
             let retraction = match awaits_retraction {
@@ -377,7 +380,10 @@ impl HostReconciler {
         for (vm, _) in self.vms().filter(|(vm, _)| vm.target != TargetState::Absent) {
             local.needs_voters |= vm.spec.needs_lease();
             if let Some(plan) = &vm.failover {
-                local.owned.insert(vm.id, (ownership(vm, host, plan.partner), may_be_claimed(vm)));
+                local.owned.insert(
+                    vm.id,
+                    (ownership(vm, host, plan.partner), may_be_claimed(vm, &self.sent_replicas)),
+                );
             }
         }
         local.is_starting =
@@ -394,6 +400,7 @@ impl HostReconciler {
                 && self.stocked.contains(&vm.id)
                 && plan.is_armed
                 && vm.target == TargetState::Running;
+            local.synchronous.extend(vm.spec.is_synchronous().then_some(vm.id));
             local.standby.insert(vm.id, (ownership(vm, plan.partner, host), is_ready));
         }
         local.needs_voters |= !local.standby.is_empty();
@@ -413,8 +420,8 @@ fn released_at(vm: &DesiredVm) -> Timestamp {
 }
 
 /// Whether the standby host of `vm` may take it over if this host is lost now.
-fn may_be_claimed(vm: &DesiredVm) -> bool {
-    vm.failover.as_ref().is_some_and(|plan| plan.is_armed)
+fn may_be_claimed(vm: &DesiredVm, sent: &SentReplicas) -> bool {
+    vm.failover.as_ref().is_some_and(|plan| plan.is_armed && sent.allow_failover(vm, plan.partner))
         && vm.target == TargetState::Running
         && vm.origin == DiskOrigin::Image
         && vm.migration_role.is_resident()

@@ -305,6 +305,20 @@ mod tests {
     }
 
     #[test]
+    fn synchronous_replica_is_promoted_only_while_the_peer_would_still_hold_its_writes() {
+        for (connected_at, is_claimed) in [(None, false), (Some(91), false), (Some(92), true)] {
+            let mut member = booted(&[2], false, true);
+            member.handle_vms(LocalVms { synchronous: [vm_id(2)].into(), ..member.vms.clone() });
+            if let Some(seconds) = connected_at {
+                member.handle_intact_replicas(at(seconds), &[(vm_id(2), true)].into());
+            }
+            hear_peer(&mut member, at(100));
+            member.handle_intact_replicas(at(105), &[(vm_id(2), false)].into());
+            assert_eq!(!member.handle_peer_off(at(106), host(2), at(105)).is_empty(), is_claimed);
+        }
+    }
+
+    #[test]
     fn peer_hears_of_a_takeover_although_the_control_plane_does_not_hold_it_off() {
         let mut member = booted(&[2], false, true);
         hear_peer(&mut member, at(100));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use novacron_protocol::limits::{LEASE_RECORD_VMS_MAX, SITE_VOTERS_MAX};
 use novacron_protocol::site::lease::{self, HostLease, renewal_interval};
 use novacron_protocol::site::register::{
-    LeaseRecord, LeaseStatus, RecordVersion, TakeoverCause, Voter, VoterId,
+    LeaseRecord, LeaseStatus, Ownership, RecordVersion, TakeoverCause, Voter, VoterId,
 };
 use novacron_protocol::wire::site::DesiredSite;
 use novacron_protocol::{HostId, Millis, Timestamp, VmId};
@@ -59,16 +59,28 @@ impl SiteMember {
 
     /// The lowest `released_at` among the offers for which [`Self::is_offered`] holds.
     pub(crate) fn oldest_offer(&self, vm: VmId, epoch: u64) -> Option<Timestamp> {
+        let notes = [&self.stored.notes, &self.notes].into_iter();
+        let open = notes.filter_map(|it| it.open_offers.get(&vm));
+        self.recorded_offers(vm)
+            .chain(open)
+            .filter(|it| it.epoch == epoch)
+            .map(|it| it.released_at)
+            .min()
+    }
+
+    /// Like [`Self::is_offered`], but without the offers that only a BMC's word can use.
+    pub(crate) fn is_on_record(&self, vm: VmId, epoch: u64) -> bool {
+        self.recorded_offers(vm).any(|it| it.epoch == epoch)
+    }
+
+    fn recorded_offers(&self, vm: VmId) -> impl Iterator<Item = &Ownership> {
         let host = self.options.host;
         let registers = [self.stored.registers.get(&host), self.consensus.registers().get(&host)];
         let records = registers
             .into_iter()
             .flatten()
             .flat_map(|own| own.pending().into_iter().chain([&own.record]));
-        let recorded = records.filter_map(|it| it.vms.get(&vm)).filter(|it| it.host == host);
-        let notes = [&self.stored.notes, &self.notes].into_iter();
-        let open = notes.filter_map(|it| it.open_offers.get(&vm));
-        recorded.chain(open).filter(|it| it.epoch == epoch).map(|it| it.released_at).min()
+        records.filter_map(move |it| it.vms.get(&vm)).filter(move |it| it.host == host)
     }
 
     /// Tells the peers that the agent is about to exit. If the host `stays_up`, also asks for a

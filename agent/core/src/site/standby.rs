@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::limits::LEASE_RECORD_VMS_MAX;
-use novacron_protocol::site::lease::{renewal_interval, voter_timeout};
+use novacron_protocol::site::lease::{bmc_window, renewal_interval, voter_timeout};
 use novacron_protocol::site::register::{
     LeaseRecord, LeaseStatus, Ownership, TakeoverCause, Voter,
 };
@@ -241,8 +241,38 @@ impl SiteMember {
         record: &LeaseRecord,
         cause: TakeoverCause,
     ) -> Vec<(VmId, Ownership)> {
-        let offers = record.vms.iter().filter(|(id, _)| self.check_claim(record, **id).is_ok());
+        let offers = record.vms.iter().filter(|(id, _)| {
+            self.check_claim(record, **id).is_ok() && self.has_all_writes(now, **id, cause)
+        });
         offers.map(|(id, offer)| (*id, offer.claimed(self.timestamp(now), cause))).collect()
+    }
+
+    /// See [`HostReconciler::handle_intact_replicas`](crate::HostReconciler::handle_intact_replicas).
+    pub(crate) fn handle_intact_replicas(&mut self, now: Duration, intact: &BTreeMap<VmId, bool>) {
+        self.intact_replicas.retain(|vm, _| intact.contains_key(vm));
+        for (vm, is_connected) in intact {
+            let connected_at = self.intact_replicas.entry(*vm).or_default();
+            *connected_at = is_connected.then_some(now).or(*connected_at);
+        }
+    }
+
+    /// Whether the replica of `vm` is intact, or not synchronous.
+    pub(super) fn is_intact(&self, vm: VmId) -> bool {
+        !self.vms.synchronous.contains(&vm) || self.intact_replicas.contains_key(&vm)
+    }
+
+    /// Whether the replica of an offered VM has all the writes that a takeover for `cause` needs.
+    fn has_all_writes(&self, now: Duration, vm: VmId, cause: TakeoverCause) -> bool {
+        match cause {
+            TakeoverCause::Vote => self.is_intact(vm),
+            // The VM's host may have withdrawn the offer alone, and then holds its writes only so long.
+            TakeoverCause::Bmc if self.vms.synchronous.contains(&vm) => {
+                let connected_at = self.intact_replicas.get(&vm).copied().flatten();
+                (connected_at.zip(self.assigned.site.as_deref()))
+                    .is_some_and(|(at, site)| now < at + bmc_window(site.timers.lease))
+            }
+            TakeoverCause::Bmc | TakeoverCause::Operator => true,
+        }
     }
 
     /// Checks that [`Self::take_over`] from `peer` would start `vm`.

@@ -10,7 +10,7 @@ use super::transition::{VmGoal, VmPhase};
 use super::{HOST_SHUTDOWN, VmReconciler};
 
 /// Reason reported for a guest that the hypervisor has paused.
-const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
+const HELD: &str = "paused by the hypervisor, for example because a disk is full; it goes on once its storage works";
 /// Reason reported during a restore that the control plane did not request.
 const RESTORING: &str = "a person on site is restoring a backup";
 /// Reason reported while the uplink may not carry the VM's image.

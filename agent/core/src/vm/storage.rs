@@ -84,12 +84,15 @@ impl VmReconciler {
         self.storage.retraction != Retraction::Done
     }
 
-    /// Whether an edit must wait, because it may detach a disk that the standby host would use.
+    /// Whether an edit must wait, because it may detach a disk that the standby host would use. A
+    /// revert cuts a synchronous replica off, and waits too.
     pub(super) fn defers_live_update(&self) -> bool {
         let action = self.desired.action.as_ref();
         let due = action.filter(|it| it.number > self.counts.actions_started);
         self.awaits_retraction()
-            && due.is_some_and(|it| matches!(it.kind, OneShotKind::LiveUpdate { .. }))
+            && due.is_some_and(|it| {
+                matches!(it.kind, OneShotKind::LiveUpdate { .. } | OneShotKind::Revert(_))
+            })
     }
 
     /// Whether a request waits for a standby host that does not answer.

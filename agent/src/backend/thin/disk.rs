@@ -8,8 +8,8 @@ use novacron_protocol::{ByteCount, ObjectId};
 use uuid::Uuid;
 
 use super::engine::{Labels, ThinListing, ThinStep};
-use super::pool::{ThinPoolHandle, cloning};
-use super::{failed, naming};
+use super::pool::ThinPoolHandle;
+use super::{failed, mapper, naming};
 use crate::disk::native::{NativeDisk, NativeSource};
 use crate::disk::{StorageError, StorageResult};
 
@@ -25,6 +25,11 @@ pub(super) struct ThinDisk {
 impl ThinDisk {
     pub(super) fn new(pool: &Arc<ThinPoolHandle>, name: String) -> Self {
         Self { path: pool.device(&name), pool: Arc::clone(pool), name }
+    }
+
+    /// Like [`Self::new`], for the device through which a guest reaches the volume.
+    pub(super) fn for_guest(pool: &Arc<ThinPoolHandle>, name: String) -> Self {
+        Self { path: mapper::guest_path(pool.location(), &name), pool: Arc::clone(pool), name }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -82,6 +87,7 @@ impl NativeDisk for ThinDisk {
     }
 
     fn add_snapshot(&self, name: &str) -> StorageResult<()> {
+        self.pool.check_current(&self.name)?;
         // ZFS leaves out what is in the page cache, and the cache mode `unsafe` never flushes that.
         self.flush()?;
         self.pool.change(|listing| {
@@ -91,13 +97,7 @@ impl NativeDisk for ThinDisk {
     }
 
     fn revert(&self, name: &str) -> StorageResult<()> {
-        self.pool.replace(&self.name, false, |listing, successor| {
-            let (snapshot, _) = self.snapshot(listing, name)?;
-            if !listing.volumes.contains_key(&snapshot) {
-                return Err(StorageError::Refused(format!("{self} has no snapshot {name}")));
-            }
-            Ok(cloning(&snapshot, successor, self.pool.find(listing, &self.name)?.labels.clone()))
-        })
+        self.pool.revert(&self.name, name)
     }
 
     fn remove_snapshot(&self, name: &str) -> StorageResult<()> {

@@ -6,9 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fmt, io};
 
-use novacron_protocol::ByteCount;
 use novacron_protocol::storage::drive::Redundancy;
 use novacron_protocol::storage::pool::PoolBackend;
+use novacron_protocol::{ByteCount, ObjectId};
 use serde::{Deserialize, Serialize};
 
 /// The start of the name of each of NovaCron's volumes. The udev rules look for it.
@@ -38,7 +38,7 @@ pub(super) struct ThinVolume {
     /// Includes the blocks that it shares with other volumes.
     pub(super) used: ByteCount,
     pub(super) labels: Labels,
-    /// Whether it has a device.
+    /// Whether it has its devices.
     pub(super) is_active: bool,
 }
 
@@ -77,6 +77,31 @@ pub(super) enum ThinStep {
     /// Activates the pool and these volumes.
     Activate(Vec<String>),
     SetOwner(String),
+    /// Changes the DRBD resource on the volume `name`. No engine gets this step.
+    Drbd {
+        name: String,
+        pair: ObjectId,
+        step: DrbdStep,
+    },
+}
+
+/// A change to the devices of a DRBD resource. Each is idempotent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum DrbdStep {
+    /// Writes new metadata, by which the copy is inconsistent.
+    Initialize,
+    /// Brings the resource up as a secondary, or attaches its disk again after a failure.
+    Attach { is_replica: bool },
+    /// Makes the copy writable. With `force`, even an inconsistent one counts as current.
+    Promote { force: bool },
+    /// Leads the guest's device through DRBD.
+    Open,
+    /// Removes the guest's device, and makes the copy a secondary.
+    Demote,
+    /// Follows the size of the volume. A primary that has grown must connect again.
+    Resize,
+    /// Removes the resource. A guest's device then leads straight to the volume.
+    Down,
 }
 
 impl ThinStep {
@@ -87,7 +112,9 @@ impl ThinStep {
             Self::Clone { from, name, labels, .. } => (vec![from, name], labels.iter().collect()),
             Self::Relabel { name, old, new } => (vec![name], old.iter().chain(new).collect()),
             Self::Rename { from, to } => (vec![from, to], Vec::new()),
-            Self::Grow { name, .. } | Self::Remove(name) => (vec![name], Vec::new()),
+            Self::Grow { name, .. } | Self::Drbd { name, .. } | Self::Remove(name) => {
+                (vec![name], Vec::new())
+            }
             Self::Activate(names) => (names.iter().collect(), Vec::new()),
             Self::SetOwner(owner) => (Vec::new(), vec![owner]),
         };

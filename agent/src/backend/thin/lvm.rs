@@ -4,7 +4,6 @@
 //! it by itself, because an initramfs lacks the udev rules that hide a guest's content.
 
 use std::io;
-use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -30,7 +29,8 @@ static HOST_FILTER: LazyLock<String> = LazyLock::new(|| {
     let setting =
         run(Command::new("lvm").args(["lvmconfig", "devices/filter"])).unwrap_or_default();
     let patterns = setting.trim().trim_start_matches("filter=").trim_matches(['[', ']']);
-    if patterns.is_empty() { r#""a|.*|""# } else { patterns }.to_owned()
+    // A device is accepted if any of its names is, and also if none matches.
+    patterns.trim_end_matches(r#""a|.*|""#).trim_end_matches(',').to_owned()
 });
 
 #[derive(Debug)]
@@ -124,6 +124,33 @@ impl Lvm {
         Ok(listing)
     }
 
+    /// Whether the pool lacks drives, but its arrays still have all data. Each line of `table` has the
+    /// name, the segment type and the health of a logical volume.
+    fn is_only_degraded(&self, table: &str) -> bool {
+        let rows =
+            Vec::from_iter(table.lines().map(|line| Vec::from_iter(line.split_whitespace())));
+        let is_partial = |row: &&Vec<&str>| row.get(2) == Some(&"partial");
+        let is_covered = |array: &Vec<&str>| {
+            let prefix = format!("{}_rimage_", array[0].trim_end_matches(']'));
+            let images =
+                rows.iter().filter(|row| row.first().is_some_and(|it| it.starts_with(&prefix)));
+            let spare = match array[1] {
+                "raid1" => images.clone().count().saturating_sub(1),
+                kind if kind.starts_with("raid6") => 2,
+                kind if kind.starts_with("raid5") || kind == "raid10" => 1,
+                _ => 0,
+            };
+            (1..=spare).contains(&images.filter(is_partial).count())
+        };
+        let parts = ["tdata", "tmeta"].map(|part| format!("[{}_{part}]", self.pool));
+        let mut damaged = rows
+            .iter()
+            .filter(is_partial)
+            .filter(|row| parts.contains(&row[0].to_owned()))
+            .peekable();
+        damaged.peek().is_some() && damaged.all(is_covered)
+    }
+
     /// Returns the command that makes the volume `name`, without its source.
     fn creation(&self, name: &str, labels: &Labels, is_active: bool) -> Command {
         let mut command = lvm(&["lvcreate", "--setactivationskip=y"]);
@@ -204,9 +231,26 @@ impl ThinEngine for Lvm {
             }
             ThinStep::Remove(name) => run(&mut lvm(&["lvremove", "--yes", &self.path(name)])),
             ThinStep::Activate(names) => {
-                let activate = ["lvchange", "--activate=y", "--ignoreactivationskip"];
-                run(lvm(&activate).arg(self.pool_path()).args(names.iter().map(|it| self.path(it))))
+                let activate = |mode| {
+                    let mut command =
+                        lvm(&["lvchange", "--activate=y", "--ignoreactivationskip", mode]);
+                    run(command.arg(self.pool_path()).args(names.iter().map(|it| self.path(it))))
+                };
+                // LVM's mode `degraded` refuses a thin pool on a degraded array, however many drives remain.
+                activate("--activationmode=degraded").or_else(|error| {
+                    let fields = [
+                        "lvs",
+                        "--all",
+                        "--noheadings",
+                        "--options=lv_name,segtype,lv_health_status",
+                    ];
+                    match self.is_only_degraded(&run(lvm(&fields).arg(self.group.as_str()))?) {
+                        true => activate("--activationmode=partial"),
+                        false => Err(error),
+                    }
+                })
             }
+            ThinStep::Drbd { .. } => Err(io::ErrorKind::Unsupported.into()),
             ThinStep::SetOwner(owner) => {
                 let tag = format!("--addtag={OWNER_TAG}{owner}");
                 run(&mut lvm(&["lvchange", &tag, &self.pool_path()]))
@@ -243,10 +287,10 @@ fn lvm(args: &[&str]) -> Command {
     let mut config = "backup { archive = 0 }".to_owned();
     // Keeps errors out of the JSON; see findings/lvm-json-errors.sh.
     config += " log { report_command_log = 0 }";
-    if Path::new("/sys/module/zfs").exists() {
-        // LVM ignores the content of logical volumes, but not that of zvols, which guests control.
-        config += &format!(r#" devices {{ filter = [ "r|^/dev/zd|", {} ] }}"#, *HOST_FILTER);
-    }
+    // LVM ignores the content of logical volumes, but not that of zvols and DRBD devices, which guests
+    // control. It would also hang on one that holds its requests.
+    let filter = format!(r#""r|^/dev/zd|", "r|^/dev/drbd21[0-9][0-9][0-9]$|", {}"#, *HOST_FILTER);
+    config += &format!(" devices {{ filter = [ {} ] }}", filter.trim_end_matches([',', ' ']));
     let mut command = Command::new("lvm");
     command.args(args).args(["--config", &config]).env("LVM_SUPPRESS_FD_WARNINGS", "1");
     command
@@ -293,6 +337,24 @@ mod tests {
         let volumes = Vec::from_iter(listing.volumes);
         let [(name, volume)] = &volumes[..] else { panic!("{volumes:?}") };
         assert_eq!((&**name, &volume.labels), ("novacron.a", &Labels::from(["id=1".to_owned()])));
+    }
+
+    #[test]
+    fn pool_that_lacks_a_drive_is_activated_only_if_no_data_is_missing() {
+        let lvm = Lvm { group: "vg".parse().unwrap(), pool: "data".parse().unwrap() };
+        let table = |kind: &str, second: &str| {
+            format!(
+                "[data_tdata] {kind} partial\n[data_tdata_rimage_0] linear partial\n\
+                 [data_tdata_rimage_1] linear {second}\n[data_tdata_rimage_2] linear\n[data_tmeta] linear"
+            )
+        };
+        assert!(
+            lvm.is_only_degraded(&table("raid5", ""))
+                && lvm.is_only_degraded(&table("raid1", "partial"))
+        );
+        assert!(!lvm.is_only_degraded(&table("raid5", "partial")));
+        assert!(!lvm.is_only_degraded("[data_tdata] linear partial"));
+        assert!(!lvm.is_only_degraded("[data_tdata] linear"));
     }
 
     #[test]

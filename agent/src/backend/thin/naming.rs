@@ -5,7 +5,7 @@
 //! is renamed or reverted, and its snapshots have it too. The label `base=NAME` keeps the image that a
 //! disk came from in the pool, so that further disks share its blocks.
 
-use novacron_protocol::Digest;
+use novacron_protocol::{Digest, ObjectId, VmId};
 use uuid::Uuid;
 
 use super::engine::{Labels, PREFIX, ThinVolume};
@@ -15,6 +15,8 @@ const KEY: &str = "key=";
 const ID: &str = "id=";
 const BASE: &str = "base=";
 const SNAPSHOT: &str = "snapshot=";
+const PAIR: &str = "pair=";
+const METADATA: &str = "drbd.";
 const DRAFT: &str = "draft.";
 /// Ending of a complete volume that is about to replace the one without this ending.
 pub(super) const SUCCESSOR: &str = ".next";
@@ -74,6 +76,33 @@ pub(super) fn with_base(labels: &Labels, base: Option<&str>) -> Labels {
 /// Returns the name of the base image's volume.
 pub(super) fn base(volume: &ThinVolume) -> Option<&str> {
     volume.labels.iter().find_map(|label| label.strip_prefix(BASE))
+}
+
+/// Returns `labels` with the id of a synchronous replica's `pair`, or none, in place of its own.
+pub(super) fn with_pair(labels: &Labels, pair: Option<ObjectId>) -> Labels {
+    let others = labels.iter().filter(|label| !label.starts_with(PAIR)).cloned();
+    others.chain(pair.map(|id| format!("{PAIR}{id}"))).collect()
+}
+
+pub(super) fn pair(volume: &ThinVolume) -> Option<ObjectId> {
+    volume.labels.iter().find_map(|label| label.strip_prefix(PAIR)?.parse().ok())
+}
+
+/// Returns the name of the volume with DRBD's metadata.
+pub(super) fn metadata_volume(pair: ObjectId) -> String {
+    format!("{PREFIX}{METADATA}{}", pair.as_uuid().simple())
+}
+
+/// Undoes [`metadata_volume`].
+pub(super) fn pair_of_metadata(name: &str) -> Option<ObjectId> {
+    Uuid::try_parse(name.strip_prefix(PREFIX)?.strip_prefix(METADATA)?)
+        .ok()
+        .map(ObjectId::from_uuid)
+}
+
+/// Whether a guest may open the disk with `key`, because it is in the folder of a VM.
+pub(super) fn is_for_guest(key: &PoolKey) -> bool {
+    key.folder.parse::<VmId>().is_ok()
 }
 
 fn id(volume: &ThinVolume) -> Option<&String> {

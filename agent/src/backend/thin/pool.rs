@@ -11,10 +11,11 @@ use novacron_protocol::storage::pool::PoolBackend;
 use novacron_protocol::{ByteCount, ObjectId};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::engine::{Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
-use super::naming::{self, SUCCESSOR};
+use super::drbd::{CopyState, DrbdResource, DrbdStatuses, LinkStep};
+use super::engine::{DrbdStep, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
+use super::naming::{self, SUCCESSOR, VolumeRole};
 use super::service::{PoolService, engine_of};
-use crate::backend::PoolOwner;
+use crate::backend::{PoolKey, PoolOwner};
 use crate::disk::{StorageError, StorageResult};
 
 /// Time to wait for the changes of other threads.
@@ -31,6 +32,7 @@ pub(super) struct ThinPoolHandle {
     engine: Box<dyn ThinEngine>,
     /// It is locked from the planning of a change until the listing shows the result.
     service: Mutex<PoolService>,
+    link_service: Mutex<PoolService>,
     /// The latest listing, and whether it is still valid. It shows no change that is half done.
     cached: Mutex<Option<(Arc<ThinListing>, bool)>>,
     /// The drafts that threads are filling.
@@ -67,8 +69,16 @@ impl ThinPoolHandle {
         {
             return Ok(known);
         }
-        let (engine, (service, cached, drafts)) = (engine_of(location)?, Default::default());
-        let pool = Arc::new(Self { location: location.clone(), engine, service, cached, drafts });
+        let (engine, (service, link_service, cached, drafts)) =
+            (engine_of(location)?, Default::default());
+        let pool = Arc::new(Self {
+            location: location.clone(),
+            engine,
+            service,
+            link_service,
+            cached,
+            drafts,
+        });
         pools.push(Arc::downgrade(&pool));
         Ok(pool)
     }
@@ -111,8 +121,12 @@ impl ThinPoolHandle {
 
     /// Like [`Self::listing`], but accepts one that may be outdated.
     pub(super) fn latest_listing(&self) -> StorageResult<Arc<ThinListing>> {
-        let cached = self.cached.lock().clone();
-        cached.map_or_else(|| self.listing(), |(listing, _)| Ok(listing))
+        self.cached_listing().map_or_else(|| self.listing(), Ok)
+    }
+
+    /// Like [`Self::latest_listing`], but never does I/O.
+    pub(super) fn cached_listing(&self) -> Option<Arc<ThinListing>> {
+        self.cached.lock().clone().map(|(listing, _)| listing)
     }
 
     pub(super) fn find<'a>(
@@ -122,6 +136,19 @@ impl ThinPoolHandle {
     ) -> StorageResult<&'a ThinVolume> {
         let missing = || StorageError::Refused(format!("{} does not exist", self.device(name)));
         listing.volumes.get(name).ok_or_else(missing)
+    }
+
+    /// Fails if the volume `name` may lack writes that its synchronous replica has. Does no I/O.
+    pub(super) fn check_current(&self, name: &str) -> StorageResult<()> {
+        let pair = self.cached_listing().and_then(|it| naming::pair(it.volumes.get(name)?));
+        match pair.and_then(|pair| DrbdStatuses::read().of(pair)) {
+            Some(it) if !it.is_primary || it.disk != CopyState::UpToDate => {
+                Err(StorageError::Unavailable(
+                    "the disk may lack writes that its replica has".to_owned(),
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Runs `work` while no volume changes.
@@ -156,11 +183,12 @@ impl ThinPoolHandle {
             let Some(old) = listing.volumes.get(&name) else {
                 return Ok(vec![make(listing, name)?]);
             };
-            let mut steps = vec![
-                make(listing, successor.clone())?,
+            let mut steps = vec![make(listing, successor.clone())?];
+            steps.extend(unpairing(listing, &name));
+            steps.extend([
                 ThinStep::Remove(name.clone()),
                 ThinStep::Rename { from: successor, to: name },
-            ];
+            ]);
             steps.extend(snapshot_removal(listing, old).filter(|_| removes_snapshots));
             Ok(steps)
         })
@@ -168,9 +196,40 @@ impl ThinPoolHandle {
 
     pub(super) fn grow(&self, name: &str, size: ByteCount) -> StorageResult<()> {
         self.change(|listing| {
-            let is_small = self.find(listing, name)?.size < size;
-            Ok(Vec::from_iter(is_small.then(|| ThinStep::Grow { name: name.to_owned(), size })))
+            let growth = |name: &str, size| -> StorageResult<_> {
+                let is_small = self.find(listing, name)?.size < size;
+                Ok(is_small.then(|| ThinStep::Grow { name: name.to_owned(), size }))
+            };
+            let (data, pair) = (growth(name, size)?, naming::pair(self.find(listing, name)?));
+            let Some(pair) = pair else {
+                return Ok(Vec::from_iter(data));
+            };
+            let metadata =
+                growth(&naming::metadata_volume(pair), DrbdResource::metadata_size(size))?;
+            let resize = ThinStep::Drbd { name: name.to_owned(), pair, step: DrbdStep::Resize };
+            Ok(metadata.into_iter().chain(data).chain([resize]).collect())
         })
+    }
+
+    /// Replaces the content of the volume `name` with that of one of its snapshots.
+    pub(super) fn revert(&self, name: &str, snapshot: &str) -> StorageResult<()> {
+        self.replace(name, false, |listing, successor| {
+            let disk = self.find(listing, name)?;
+            let found = naming::snapshot_volume(disk, snapshot)
+                .filter(|it| listing.volumes.contains_key(&it.0));
+            let missing = || {
+                StorageError::Refused(format!("{} has no snapshot {snapshot}", self.device(name)))
+            };
+            Ok(cloning(
+                &found.ok_or_else(missing)?.0,
+                successor,
+                naming::with_pair(&disk.labels, None),
+            ))
+        })
+    }
+
+    pub(super) fn change_link(&self, pair: ObjectId, step: LinkStep) -> StorageResult<()> {
+        self.link_service.lock().change_link(&self.location, pair, step)
     }
 
     /// Whether a process has the volume `name` open for writing.
@@ -216,6 +275,13 @@ impl ThinPoolHandle {
         let abandoned =
             listing.volumes.keys().filter(|it| naming::is_draft(it) && !drafts.contains(*it));
         steps.extend(abandoned.cloned().map(ThinStep::Remove));
+        let paired = BTreeSet::from_iter(listing.volumes.values().filter_map(naming::pair));
+        for name in listing.volumes.keys() {
+            if let Some(pair) = naming::pair_of_metadata(name).filter(|it| !paired.contains(it)) {
+                let down = ThinStep::Drbd { name: name.clone(), pair, step: DrbdStep::Down };
+                steps.extend([down, ThinStep::Remove(name.clone())]);
+            }
+        }
         if steps.is_empty() {
             return Ok(listing);
         }
@@ -251,7 +317,46 @@ pub(super) fn cloning(from: &str, name: String, labels: Labels) -> ThinStep {
 /// last, so that another attempt finds the remaining snapshots.
 pub(super) fn removal(listing: &ThinListing, name: &str) -> Vec<ThinStep> {
     let Some(volume) = listing.volumes.get(name) else { return Vec::new() };
-    snapshot_removal(listing, volume).chain([ThinStep::Remove(name.to_owned())]).collect()
+    let steps = unpairing(listing, name).into_iter().chain(snapshot_removal(listing, volume));
+    steps.chain([ThinStep::Remove(name.to_owned())]).collect()
+}
+
+/// Returns the steps that take the volume `name` out of its synchronous replica's pair, if it is in one.
+pub(super) fn unpairing(listing: &ThinListing, name: &str) -> Vec<ThinStep> {
+    let volume = listing.volumes.get(name).and_then(|it| Some((it, naming::pair(it)?)));
+    let Some((ThinVolume { labels, .. }, pair)) = volume else { return Vec::new() };
+    let (name, new) = (name.to_owned(), naming::with_pair(labels, None));
+    vec![
+        ThinStep::Relabel { name: name.clone(), old: labels.clone(), new },
+        ThinStep::Drbd { name, pair, step: DrbdStep::Down },
+        ThinStep::Remove(naming::metadata_volume(pair)),
+    ]
+}
+
+/// Returns the steps that give the disk `from` the key `to`. If it `keeps_pair`, it must be a secondary.
+pub(super) fn renaming(
+    pool: &ThinPoolHandle,
+    listing: &ThinListing,
+    (from, to): (&PoolKey, &PoolKey),
+    keeps_pair: bool,
+) -> StorageResult<Vec<ThinStep>> {
+    let (old_name, new_name) = (VolumeRole::Disk.name(from), VolumeRole::Disk.name(to));
+    let labels = &pool.find(listing, &old_name)?.labels;
+    let (old, steps) = match keeps_pair {
+        true => (labels.clone(), Vec::new()),
+        false => (naming::with_pair(labels, None), unpairing(listing, &old_name)),
+    };
+    if listing.volumes.contains_key(&new_name) {
+        return Err(StorageError::Refused(format!("{} exists already", pool.device(&new_name))));
+    }
+    // With both keys, the volume is listed correctly before and after it gets its new name.
+    let new = naming::with_keys(&old, [from, to]);
+    let relabel = (new != old).then(|| ThinStep::Relabel { name: old_name.clone(), old, new });
+    Ok(steps
+        .into_iter()
+        .chain(relabel)
+        .chain([ThinStep::Rename { from: old_name, to: new_name }])
+        .collect())
 }
 
 fn snapshot_removal(listing: &ThinListing, disk: &ThinVolume) -> impl Iterator<Item = ThinStep> {

@@ -1,4 +1,4 @@
-//! The service that runs LVM and ZFS for the agent, which lacks the privileges, and its client.
+//! The service that runs LVM, ZFS and DRBD for the agent, which lacks the privileges, and its client.
 //!
 //! `novacron-pools.socket` starts one process for each connection. That process outlives an agent that
 //! stops, so a change is not cut short. Each request and response is one line of JSON.
@@ -11,15 +11,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use novacron_daemon::systemd;
-use novacron_protocol::Digest;
 use novacron_protocol::storage::drive::{FORMAT_TIMEOUT, FormatDrives};
 use novacron_protocol::storage::pool::{PoolBackend, PoolSettings};
+use novacron_protocol::{Digest, ObjectId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::drbd::{DrbdDevices, DrbdResource, LinkStep};
 use super::engine::{self, COMMAND_TIMEOUT, ThinEngine, ThinListing, ThinStep};
 use super::lvm::Lvm;
+use super::mapper::{self, LinearDevice};
+use super::naming::{self, VolumeRole};
 use super::zfs::Zfs;
 use crate::disk::{StorageError, StorageResult};
 use crate::drives;
@@ -41,6 +44,8 @@ enum PoolAction {
     /// Returns whether a process has this volume open for writing.
     IsOpen(String),
     Format(FormatDrives),
+    /// Does not wait for other changes, which may be waiting for the writes that this one releases.
+    ChangeLink(ObjectId, LinkStep),
 }
 
 /// A connection to the service, which is opened when it is needed.
@@ -60,6 +65,15 @@ impl PoolService {
 
     pub(super) fn is_open(&mut self, location: &PoolBackend, name: &str) -> StorageResult<bool> {
         self.call(location, PoolAction::IsOpen(name.to_owned()), COMMAND_TIMEOUT)
+    }
+
+    pub(super) fn change_link(
+        &mut self,
+        location: &PoolBackend,
+        pair: ObjectId,
+        step: LinkStep,
+    ) -> StorageResult<()> {
+        self.call(location, PoolAction::ChangeLink(pair, step), 3 * COMMAND_TIMEOUT)
     }
 
     pub(super) fn format(
@@ -143,15 +157,27 @@ fn handle(PoolRequest { location, action }: PoolRequest) -> StorageResult<Value>
     match action {
         PoolAction::Apply(steps) if steps.iter().all(ThinStep::is_valid) => {
             let _lock = lock(&location.to_string()).map_err(unavailable)?;
-            steps
-                .iter()
-                .try_for_each(|step| engine.apply(step))
-                .map_err(|it| failed("change", it))?;
-            Ok(json!(engine.list().map_err(unavailable)?))
+            let stack = DeviceStack { location: &location, engine: &*engine };
+            let applied = steps.iter().try_for_each(|step| stack.apply(step));
+            let listing = stack.list(!steps.is_empty());
+            applied.map_err(|it| failed("change", it))?;
+            Ok(json!(listing.map_err(unavailable)?))
         }
-        PoolAction::IsOpen(name) if engine::is_own(&name) => Ok(json!(
-            drives::writers::is_open(Path::new(&engine.device(&name))).map_err(unavailable)?
-        )),
+        PoolAction::ChangeLink(pair, step) => {
+            // A request of an agent that has since stopped must not overtake a later one.
+            let _lock = lock(&pair.to_string()).map_err(unavailable)?;
+            DrbdResource(pair)
+                .change_link(&step)
+                .map_err(|it| failed("replicate a disk in", it))?;
+            Ok(Value::Null)
+        }
+        PoolAction::IsOpen(name) if engine::is_own(&name) => {
+            let is_open =
+                |path: String| drives::writers::is_open(Path::new(&path)).map_err(unavailable);
+            Ok(json!(
+                is_open(mapper::guest_path(&location, &name))? || is_open(engine.device(&name))?
+            ))
+        }
         PoolAction::Format(request) if request.first_error().is_none() => {
             // Requests for two pools may name the same drive.
             let _lock = lock("").map_err(unavailable)?;
@@ -161,6 +187,48 @@ fn handle(PoolRequest { location, action }: PoolRequest) -> StorageResult<Value>
             made.map(|()| Value::Null).map_err(|error| failed("make", error))
         }
         _ => Err(StorageError::Refused(format!("invalid request for {location}"))),
+    }
+}
+
+/// A pool's volumes with the devices on top of them.
+struct DeviceStack<'a> {
+    location: &'a PoolBackend,
+    engine: &'a dyn ThinEngine,
+}
+
+impl DeviceStack<'_> {
+    fn apply(&self, step: &ThinStep) -> io::Result<()> {
+        match step {
+            ThinStep::Drbd { name, pair, step } => {
+                let devices = DrbdDevices {
+                    volume: self.engine.device(name).into(),
+                    metadata: self.engine.device(&naming::metadata_volume(*pair)).into(),
+                    guest: LinearDevice::of_volume(self.location, name),
+                };
+                return DrbdResource(*pair).apply(*step, &devices);
+            }
+            ThinStep::Remove(name) | ThinStep::Rename { from: name, .. } => {
+                LinearDevice::of_volume(self.location, name).remove()?;
+            }
+            _ => {}
+        }
+        self.engine.apply(step)
+    }
+
+    /// Lists the volumes. If the pool `has_changed`, first updates the guests' devices that need no DRBD.
+    fn list(&self, has_changed: bool) -> io::Result<ThinListing> {
+        let mut listing = self.engine.list()?;
+        for (name, volume) in &mut listing.volumes {
+            let key = VolumeRole::Disk.key(name, volume).filter(naming::is_for_guest);
+            if key.is_some() && volume.is_active && naming::pair(volume).is_none() {
+                let device = LinearDevice::of_volume(self.location, name);
+                if has_changed {
+                    device.point_to(Path::new(&self.engine.device(name)))?;
+                }
+                volume.is_active = device.exists();
+            }
+        }
+        Ok(listing)
     }
 }
 

@@ -185,6 +185,7 @@ impl ThinEngine for Zfs {
             }
             ThinStep::Remove(name) => self.remove(name),
             ThinStep::Activate(names) => names.iter().try_for_each(|name| self.await_device(name)),
+            ThinStep::Drbd { .. } => Err(io::ErrorKind::Unsupported.into()),
             ThinStep::SetOwner(owner) => {
                 zfs(&["set", &format!("{OWNER}={owner}"), &self.dataset]).map(drop)
             }

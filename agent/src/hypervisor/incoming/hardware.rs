@@ -7,7 +7,10 @@ use crate::hypervisor::xml::{XmlWriter, elements};
 
 /// The accepted children of each element, or `*` for any. Every device also has [`COMMON`].
 const CHILDREN: &[(&str, &str)] = &[
-    ("domain inactiveDomain", "memory currentMemory genid vcpus iothreads features cpu clock pm"),
+    (
+        "domain inactiveDomain",
+        "memory maxMemory currentMemory genid vcpus iothreads features cpu clock pm",
+    ),
     ("vcpus", "vcpu"),
     ("os", "type firmware boot bootmenu"),
     ("firmware", "feature"),
@@ -17,9 +20,9 @@ const CHILDREN: &[(&str, &str)] = &[
     ("cpu", "model vendor topology feature cache maxphysaddr numa"),
     ("numa", "cell"),
     ("clock", "timer"),
-    ("devices", "controller input video sound memballoon watchdog panic hub iommu"),
+    ("devices", "controller input video sound memballoon watchdog panic hub iommu memory"),
     ("controller", "model target master driver"),
-    ("target", "model node"),
+    ("target", "model node size"),
     ("video", "model"),
     ("model", "acceleration resolution"),
     ("sound", "codec audio"),
@@ -29,7 +32,7 @@ const CHILDREN: &[(&str, &str)] = &[
     ("driver", "metadata_cache host guest"),
     ("metadata_cache", "max_size"),
     ("interface", "mac model boot rom driver mtu link"),
-    ("serial console channel", "target"),
+    ("serial console channel memory", "target"),
     ("rng", "rate"),
     ("domainsnapshot", "state creationTime memory disks cookie"),
     ("disks nbd", "disk"),
@@ -41,14 +44,14 @@ const COMMON: &str = "address alias acpi";
 
 /// The accepted attributes. None of them names a file, device, socket or network of the host. `dev` is
 /// a disk's name in the guest, or a kind of boot device.
-const ATTRIBUTES: &str = "accel2d accel3d action address adjustment arch auto autodeflate aw_bits bar \
+const ATTRIBUTES: &str = "accel2d accel3d action address adjustment arch auto autodeflate aw_bits bar base \
     basis bits bus busNr bytes cache caching_mode capacity chassis chassisNr check clusters \
     controller copy_on_read cores cpus csum cyls detect_zeroes dev device dies discard domain \
     driver dumpCore ecn eim enable enabled eoi error_policy event_idx fallback firmware format \
     freePageReporting frequency function gso heads hotplug hotpluggable id index intremap io iobase \
     ioeventfd iothread iotlb irq level limit machine match memory migratable mode model \
     mrg_rxbuf multifunction name offset order period policy port ports present primary queues ram \
-    readonly removable rerror_policy retries rotation_rate rx_queue_size secs secure size slot \
+    readonly removable rerror_policy retries rotation_rate rx_queue_size secs secure size slot slots \
     snapshot sockets startport state stateless target templateFormat threads tickpolicy timeout \
     track tray tso4 tso6 tx_queue_size type ufo unit value vectors vendor_id version vgamem \
     vram vram64 x y";

@@ -74,7 +74,7 @@ impl Connection {
             Err(CallError::Libvirt(why)) => deferred.push(format!("networks: {}", why.message())),
             Err(error) => return Err(error),
         }
-        if let Some(why) = adjust_memory(&domain, spec.memory.0.div_ceil(1 << 10))? {
+        if let Some(why) = adjust_memory(&domain, &xml, spec)? {
             deferred.push(format!("memory: {why}"));
         }
         match deferred.is_empty() {
@@ -84,16 +84,26 @@ impl Connection {
     }
 }
 
-/// Sets the balloon target to `kib`. Returns the reason if the guest does not reach it.
-fn adjust_memory(domain: &Domain, kib: u64) -> CallResult<Option<String>> {
+/// Plugs in the memory that the guest with the definition `xml` lacks, and sets its balloon. Returns the
+/// reason if the guest does not reach the size of `spec`.
+fn adjust_memory(domain: &Domain, xml: &str, spec: &DomainSpec) -> CallResult<Option<String>> {
+    let kib = spec.memory.0.div_ceil(1 << 10);
     if configured_memory_kib(&domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?) == Some(kib) {
         // This memory size is already configured, so do not wait for the balloon. On a guest
         // without a balloon driver, every such wait would time out.
         return Ok(None);
     }
     let max_kib = domain.info()?.max_mem;
-    if kib > max_kib {
+    if kib > max_kib && !xml.contains("<maxMemory") {
         return Ok(Some(format!("the guest was started with {} MiB", max_kib >> 10)));
+    }
+    if kib > max_kib {
+        let size = format!("<size unit='KiB'>{}</size>", kib - max_kib);
+        let module = format!("<memory model='dimm'><target>{size}<node>0</node></target></memory>");
+        let everywhere = sys::VIR_DOMAIN_AFFECT_LIVE | sys::VIR_DOMAIN_AFFECT_CONFIG;
+        if let Err(error) = domain.attach_device_flags(&module, everywhere) {
+            return Ok(Some(error.message().to_owned()));
+        }
     }
     let everywhere = sys::VIR_DOMAIN_MEM_LIVE | sys::VIR_DOMAIN_MEM_CONFIG;
     if let Err(error) = domain.set_memory_flags(kib, everywhere) {

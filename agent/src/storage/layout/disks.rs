@@ -100,7 +100,7 @@ impl VmFiles {
         let root = self.disk(vm.id, None, vm.spec.root.pool.as_ref())?;
         // The lookup also makes a file that another host has created visible to QEMU.
         let exists = root.exists()?;
-        if is_incoming(vm) && root.backend.is_shared() {
+        if is_incoming(vm) && (root.backend.is_shared() || vm.migrates_to_replica) {
             return Ok(());
         }
         if exists {
@@ -251,7 +251,7 @@ impl VmFiles {
     pub(super) fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> StorageResult<()> {
         let stored = self.data_disk(vm.id, data)?;
         let exists = stored.exists()?;
-        if is_incoming(vm) && stored.backend.is_shared() {
+        if is_incoming(vm) && (stored.backend.is_shared() || vm.migrates_to_replica) {
             return Ok(());
         }
         if !exists && is_link(&stored) {

@@ -26,7 +26,7 @@ use crate::files::{self, Fsync};
 const ENTRY_ID: &str = "trash-entry";
 
 impl VmFiles {
-    fn is_set_aside(&self, vm: &DesiredVm) -> bool {
+    pub(super) fn is_set_aside(&self, vm: &DesiredVm) -> bool {
         let (was_resident, has_departed) = (self.was_resident(vm.id), self.has_departed(vm.id));
         disks::is_set_aside(vm, Residence { was_resident, has_departed })
     }

@@ -33,6 +33,13 @@ impl VmFiles {
         for stored in self.disks(vm)? {
             files.push((replica_file(&stored), stored.location().require_file()?.to_owned()));
         }
+        files.extend(self.firmware_files(vm));
+        Ok(files)
+    }
+
+    /// Like [`Self::copied_files`], for the UEFI variables and the TPM state.
+    pub(crate) fn firmware_files(&self, vm: &DesiredVm) -> Vec<(ReplicaFile, PathBuf)> {
+        let mut files = Vec::new();
         if vm.spec.platform().uefi {
             let file = ReplicaFile { role: ReplicaFileRole::Nvram, pool: None };
             files.push((file, self.of(vm.id).join(NVRAM)));
@@ -41,7 +48,7 @@ impl VmFiles {
             let file = ReplicaFile { role: ReplicaFileRole::Tpm, pool: None };
             files.push((file, self.tpm_file(vm.id)));
         }
-        Ok(files)
+        files
     }
 
     /// Lists the disk copies needed to replicate `vm`, and creates their directories.
@@ -126,6 +133,7 @@ impl VmFiles {
     pub(crate) fn replicated(&self) -> Vec<VmId> {
         let mut vms: Vec<VmId> =
             self.dirs.mounted().flat_map(|(_, dir)| vms_in(&dir.join(REPLICAS))).collect();
+        vms.extend(self.synchronously_replicated());
         vms.sort_unstable();
         vms.dedup();
         vms

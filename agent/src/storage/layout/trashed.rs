@@ -143,7 +143,7 @@ impl VmFiles {
                 .dirs
                 .disk(file.pool.as_ref(), PoolKey::new(format!("{REPLICAS}/{vm}"), name))?;
             if disk.exists()? {
-                files::restrict_access(disk.location().require_file()?);
+                disk.location().file().into_iter().for_each(files::restrict_access);
                 entry.files.push((disk, file_name(&file.role)));
             }
         }

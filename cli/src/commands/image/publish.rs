@@ -12,11 +12,12 @@ use crate::invocation::Invocation;
 use crate::{output, wait};
 
 /// Spec fields that a template keeps. Policies, labels and cloud-init settings belong to one VM.
-const HARDWARE_FIELDS: [&str; 21] = [
+const HARDWARE_FIELDS: [&str; 22] = [
     "cpus",
     "cpus_max",
     "memory",
     "memory_max",
+    "memory_hotplug_max",
     "cpu_model",
     "machine",
     "firmware",

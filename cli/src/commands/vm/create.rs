@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
-use novacron_protocol::storage::replica::ReplicationInterval;
+use novacron_protocol::storage::replica::Replication;
 use novacron_protocol::vm::CloudInit;
 use novacron_protocol::{ByteCount, ImageId, Labels, Name};
 use serde_json::{Value, json};
@@ -57,6 +57,9 @@ pub(crate) struct CreateVmArgs {
     /// Reserve memory so that the running VM can grow to this size [default: --memory]
     #[arg(long, value_name = "SIZE")]
     memory_max: Option<ByteCount>,
+    /// Let the running VM grow to this size by hotplug, without reserving the memory
+    #[arg(long, value_name = "SIZE", conflicts_with = "memory_max")]
+    memory_hotplug_max: Option<ByteCount>,
     #[command(flatten)]
     dedicated: DedicatedArgs,
     /// Set the root disk size, at least that of the image [default: the image's size]
@@ -94,9 +97,10 @@ pub(crate) struct CreateVmArgs {
     /// Reject requests to delete the VM until `vm unprotect` is run
     #[arg(long)]
     protect: bool,
-    /// Replicate the disks to another host at this interval, such as 15m
-    #[arg(long, value_name = "DURATION")]
-    replicate: Option<ReplicationInterval>,
+    /// Replicate the disks to another host at this interval, such as 15m, or with every write: `sync`
+    /// [default with --ha: `sync`, if an LVM or ZFS pool allows it]
+    #[arg(long, value_name = "DURATION|sync")]
+    replicate: Option<Replication>,
     /// Raise an alert if the latest backup is older than this, such as 26h
     #[arg(long, value_name = "DURATION")]
     rpo: Option<novacron_protocol::vm::RecoveryPointObjective>,
@@ -128,6 +132,7 @@ pub(super) fn run(invocation: &Invocation, args: &CreateVmArgs) -> CliResult {
     };
     complete_spec(client, &mut file.spec, &Value::Null)?;
     let mut spec = Value::Object(file.spec);
+    super::replicate::choose_default(invocation, &mut spec)?;
     let names = args.count.map(|count| numbered_names(&name, count, &spec)).transpose()?;
     let start = start_choice(args.stopped);
     let request = |name: &Name, spec: &Value| json!({ "name": name, "spec": spec, "start": start });
@@ -228,6 +233,7 @@ impl CreateVmArgs {
         set("cpus", self.cpus.map(Value::from));
         set("memory", self.memory.map(|memory| memory.0.into()));
         set("memory_max", self.memory_max.map(|memory| memory.0.into()));
+        set("memory_hotplug_max", self.memory_hotplug_max.map(|memory| memory.0.into()));
         set("disk", self.disk.map(|disk| disk.0.into()));
         let host_labels = with_site(&self.host_labels, self.site.as_ref());
         let pairs =

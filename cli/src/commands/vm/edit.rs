@@ -51,6 +51,9 @@ pub(crate) struct ResizeArgs {
     /// Set the size to which memory can grow while the VM runs; takes effect at the VM's next start
     #[arg(long, value_name = "SIZE")]
     memory_max: Option<ByteCount>,
+    /// Like --memory-max, but by hotplug and without reserving the memory
+    #[arg(long, value_name = "SIZE", conflicts_with = "memory_max")]
+    memory_hotplug_max: Option<ByteCount>,
     /// Grow the root disk to this size
     #[arg(long, value_name = "SIZE")]
     disk: Option<ByteCount>,
@@ -109,6 +112,7 @@ pub(super) fn resize(
     let wanted = [
         ("cpus", sizes.cpus.map(Value::from)),
         ("memory", sizes.memory.map(|size| size.0.into())),
+        ("memory_hotplug_max", sizes.memory_hotplug_max.map(|size| size.0.into())),
         ("memory_max", sizes.memory_max.map(|size| size.0.into())),
         ("disk", sizes.disk.map(|size| size.0.into())),
     ];

@@ -29,7 +29,8 @@ const MEMORY: ByteCount = ByteCount::mib(512);
 const WINDOWS_CPUS: u32 = 2;
 const WINDOWS_MEMORY: ByteCount = ByteCount::gib(4);
 /// Names of fields, at any depth, that hold a byte count.
-pub(super) const SIZES: [&str; 5] = ["memory", "memory_max", "disk", "size", "bytes_per_second"];
+pub(super) const SIZES: [&str; 6] =
+    ["memory", "memory_max", "memory_hotplug_max", "disk", "size", "bytes_per_second"];
 
 impl SpecFile {
     pub(crate) fn read(path: &Path) -> CliResult<Self> {

@@ -140,7 +140,13 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("observed", Cell::new(seen))
         .push("host", Cell::or_dash(host(vm)))
         .push("cpus", Cell::new(with_maximum(vm.spec.cpus, vm.spec.cpus_max)))
-        .push("memory", Cell::new(with_maximum(vm.spec.memory, vm.spec.memory_max)))
+        .push(
+            "memory",
+            Cell::new(with_maximum(
+                vm.spec.memory,
+                vm.spec.memory_max.or(vm.spec.memory_hotplug_max),
+            )),
+        )
         .push("disk", Cell::or_dash(root))
         .push("data disks", Cell::or_dash(Some(disks.join(", "))))
         .push("image", Cell::new(image))
@@ -215,7 +221,10 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         fields.push("migration", Cell::new(text));
     }
     if let Some(replica) = &vm.replica {
-        fields.push("replica", Cell::new(replica_summary(invocation, replica)));
+        fields.push(
+            "replica",
+            Cell::new(replica_summary(invocation, replica, vm.spec.is_synchronous())),
+        );
     }
     if let Some(standby) = &vm.standby {
         fields.push("standby host", Cell::new(standby));
@@ -235,9 +244,12 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
 
 /// Describes which host stores a VM's disk replica and when it was last synced. If the VM has no
 /// replica, gives the reason.
-fn replica_summary(invocation: &Invocation, replica: &ReplicaView) -> String {
+fn replica_summary(invocation: &Invocation, replica: &ReplicaView, is_synchronous: bool) -> String {
     let reason = replica.reason.as_deref();
     match (&replica.host, replica.at) {
+        (Some(host), Some(_)) if is_synchronous => {
+            format!("on {}, synchronous: {}", host.name, reason.unwrap_or("in sync"))
+        }
         (Some(host), Some(at)) => {
             let age = age::since(at, invocation.now);
             let reason = reason.map(|reason| format!("; {reason}")).unwrap_or_default();
@@ -449,8 +461,9 @@ mod tests {
 
     #[test]
     fn replica_is_shown_with_its_age_or_failure() {
-        let replica_summary =
-            |replica| replica_summary(&invocation(), &serde_json::from_value(replica).unwrap());
+        let replica_summary = |replica| {
+            replica_summary(&invocation(), &serde_json::from_value(replica).unwrap(), false)
+        };
         let host = json!({ "id": "0192ab00-0000-7000-8000-000000000009", "name": "h2" });
         let at = "2026-11-21T08:30:00.000Z";
         let whole = json!({ "host": host, "at": at });

@@ -53,6 +53,7 @@ pub const SPEC: &[Field] = &[
     defaulted("description", Text, r#""""#),
     optional("cpus_max", Number),
     optional("memory_max", MEMORY_SIZE),
+    optional("memory_hotplug_max", MEMORY_SIZE),
     optional("cpu_model", Text),
     optional("machine", Text),
     defaulted("firmware", Choice(&["default", "uefi", "bios"]), r#""default""#),

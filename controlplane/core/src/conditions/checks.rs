@@ -206,9 +206,18 @@ pub(super) fn rule_violations(survey: &Survey<'_>) -> Vec<Condition> {
 
 /// The replica of a VM that is off needs no update. That of a recovery plan is the plan's matter.
 pub(super) fn vm_replica(Survey { state, now, .. }: &Survey<'_>, vm: &Vm) -> Option<String> {
-    let interval = vm.spec.replicate?.0;
-    let is_running =
-        matches!(state.observed(vm), ObservedState::Known { state: VmState::Running, .. });
+    let running_since = match state.observed(vm) {
+        ObservedState::Known { state: VmState::Running, at, .. } => Some(at),
+        _ => None,
+    };
+    let Some(interval) = vm.spec.replicate?.interval() else {
+        running_since.filter(|at| *now > *at + PROTECTION_GRACE)?;
+        return Some(format!(
+            "the replica of {vm} is not in sync: {}",
+            state.why_no_newer_replica(vm)?
+        ));
+    };
+    let is_running = running_since.is_some();
     let at = vm.status.replicas.complete().and_then(|replica| replica.at);
     let is_late = *now > at.unwrap_or(vm.meta.created_at) + (interval + interval + REPLICA_GRACE);
     (is_running && is_late && state.recovery_plan_of(vm.meta.id).is_none()).then(|| match at {

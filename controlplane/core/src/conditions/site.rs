@@ -94,6 +94,8 @@ impl State {
             format!("site {} has no other host", host.site_name())
         } else if vm.spec.replicate.is_some() && vm.status.replicas.complete().is_none() {
             "it has no complete replica".to_owned()
+        } else if vm.is_out_of_sync() {
+            "its replica is not in sync".to_owned()
         } else if let Some(other) = self.replica_host_elsewhere(vm, host) {
             // The reserve follows a replica to any site, but a standby host must be in this one.
             format!("its replica is on {other}, outside site {}", host.site_name())

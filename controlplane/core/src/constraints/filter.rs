@@ -263,7 +263,10 @@ pub(crate) fn reasons_against_destination(
     if state.host_of(vm).is_some_and(|own| own.cloud().is_some()) {
         return vec![FilterReason::Cloud(CloudConflict::CannotLeave)];
     }
-    let mut reasons = common_reasons(vm, host, &host.status.allocated);
+    // A synchronous replica becomes the VM's disks.
+    let replica = vm.status.replicas.current().filter(|_| vm.is_synchronous_with(host.meta.id));
+    let beside = replica.map(|it| host.status.allocated.minus(&it.usage()));
+    let mut reasons = common_reasons(vm, host, beside.as_ref().unwrap_or(&host.status.allocated));
     reasons.extend(dedicated::shortage(state, vm, host).map(FilterReason::Dedicated));
     reasons.extend(encryption_conflict(state, vm, host));
     reasons.extend(rules.reasons(host).map(FilterReason::Rule));
@@ -282,7 +285,9 @@ pub(crate) fn reasons_against_destination(
 /// requirements, such as labels and networks, but needs no free CPUs or memory.
 pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
     let known = vm.status.replicas.on(host.meta.id);
-    if known.is_none() && site::is_elsewhere(state, vm, host) {
+    let is_distant =
+        vm.spec.is_synchronous() && state.site_of(vm).is_some_and(|it| !host.is_in_site(it));
+    if is_distant || (known.is_none() && site::is_elsewhere(state, vm, host)) {
         return vec![FilterReason::OtherSite];
     }
     let used = known.map(|known| host.status.allocated.minus(&known.usage()));

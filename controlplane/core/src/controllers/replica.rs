@@ -152,6 +152,15 @@ impl State {
             ));
         }
         match (own.filter(is_lost), replicas.complete()) {
+            (Some(host), Some(_)) if vm.spec.is_synchronous() && vm.is_only_on(host) => {
+                Some(format!(
+                    "{host} is {}, and the replica may lack its last writes; `novacron host confirm-down \
+                 {}{}` uses the replica anyway",
+                    host.status.connectivity,
+                    host.meta.name,
+                    if vm.is_out_of_sync() { " --all" } else { "" }
+                ))
+            }
             (Some(host), None) => Some(format!(
                 "{host} is {} and has the only copy of the VM's disks; `novacron host \
                  confirm-down {} --all` restarts the VM with fresh disks",

@@ -41,6 +41,10 @@ impl SizedResource {
                 Self::Memory => resized.memory = ByteCount::mib(size),
             }
             resized.cpus_max = spec.cpus_max.map(|max| max.max(resized.cpus));
+            if let Some(max) = spec.memory_hotplug_max {
+                resized.memory = resized.memory.round_up(novacron_protocol::vm::MEMORY_BLOCK);
+                resized.memory_hotplug_max = Some(max.max(resized.memory));
+            }
             resized.memory_max = spec.memory_max.map(|max| max.max(resized.memory));
             resized.errors().len() <= spec.errors().len()
         })

@@ -811,6 +811,7 @@ impl Vm {
             disk_ids: self.status.disk_ids.clone(),
             restore: self.status.restore.clone(),
             ports: self.status.ports.clone(),
+            migrates_to_replica: false,
             cluster_move: None,
             claim: self.status.claim,
             trash: self.status.trash,

@@ -44,7 +44,7 @@ use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::scheduling::cloud::SecretRef;
 use novacron_protocol::scheduling::rebalance::RebalancerSettings;
 use novacron_protocol::storage::disk_move::MoveDisks;
-use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, Replication};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{ConsoleKind, DataDisk, LocalOverride, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
@@ -238,7 +238,7 @@ fn snapshot_has_not_changed_and_round_trips() {
     let mut copied = lab.state.vm(vm(1)).unwrap().spec.clone();
     copied.memory = ByteCount::mib(512);
     copied.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
-    copied.replicate = Some(ReplicationInterval(Millis(900_000)));
+    copied.replicate = Some(Replication::Every(Millis(900_000)));
     lab.edit(1, copied, 90).unwrap();
     lab.add_host(3, 8, 8);
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();

@@ -11,7 +11,7 @@ use novacron_controlplane_core::state::selection::VmFilter;
 use novacron_controlplane_core::{State, scheduler};
 use novacron_protocol::encoding::codec;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, Replication};
 use novacron_protocol::vm::{DataDisk, DiskOrigin, StopMode, TargetState, VmSpec, VmState};
 use novacron_protocol::wire::desired::{DesiredSet, ObservedVm};
 use novacron_protocol::wire::signed::SignedDesiredSet;
@@ -74,7 +74,7 @@ fn add_disk(n: u128, size: u64, spec: &mut VmSpec) {
         pool: (n % 4 == 3).then(|| "fast".parse().unwrap()),
         ..DataDisk::new("data".parse().unwrap(), ByteCount::gib(100 * size))
     }];
-    spec.replicate = (size < 4).then_some(ReplicationInterval(Millis(60_000)));
+    spec.replicate = (size < 4).then_some(Replication::Every(Millis(60_000)));
 }
 
 fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {

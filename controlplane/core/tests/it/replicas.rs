@@ -15,8 +15,9 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::REPLICAS_PER_HOST_MAX;
 use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain};
 use novacron_protocol::storage::image::FileRole;
+use novacron_protocol::storage::pool::PoolBackend;
 use novacron_protocol::storage::replica::{
-    DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
+    DesiredReplica, ObservedReplica, ReplicaStatus, Replication, ReplicationSide,
 };
 use novacron_protocol::vm::{
     DataDisk, DiskOrigin, DiskRetention, HaPolicy, TargetState, VmSpec, VmState,
@@ -33,14 +34,14 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn spec(every: Option<ReplicationInterval>) -> VmSpec {
+fn spec(every: Option<Replication>) -> VmSpec {
     let mut spec = *fixture::new_vm(1, "db").spec;
     (spec.ha, spec.replicate) = (every.map_or(HaPolicy::Recreate, |_| HaPolicy::Restart), every);
     spec.disks = vec![DataDisk::new("data".parse().unwrap(), ByteCount::gib(100))];
     spec
 }
 
-const EVERY: Option<ReplicationInterval> = Some(ReplicationInterval(Millis(900_000)));
+const EVERY: Option<Replication> = Some(Replication::Every(Millis(900_000)));
 
 /// Builds a cluster with the given number of hosts and one VM with disk replication running on host
 /// 1.
@@ -56,6 +57,28 @@ fn lab(hosts: u128) -> (Fixture, FleetController) {
     lab.report(1, VmState::Running, "").unwrap();
     let mut fleet = FleetController::new(at(0), TIMEOUT);
     settle(&mut lab, &mut fleet, at(0));
+    (lab, fleet)
+}
+
+/// Like [`lab`] with two hosts, but the replica is synchronous and complete. Each pool has room for one copy.
+fn synchronous_lab() -> (Fixture, FleetController) {
+    let mut lab = Fixture::new();
+    lab.create_pool("zfs", PoolBackend::Zfs { dataset: "tank/vms".into() }).unwrap();
+    for n in 1..=2 {
+        lab.add_host(n, 8, 8);
+        lab.offer_pools(n, &[("zfs", 150, 7)]);
+    }
+    let mut new = fixture::new_vm(1, "db");
+    *new.spec = spec(Some(Replication::Sync));
+    let refused = lab.apply(VmCommand::Create(new.clone())).unwrap_err().message;
+    assert!(refused.contains("needs all disks in LVM or ZFS pools"), "{refused}");
+    (new.spec.root.pool, new.spec.disks[0].pool) = ("zfs".parse().ok(), "zfs".parse().ok());
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
+    settle(&mut lab, &mut fleet, at(0));
+    report_replica(&mut lab, host(2), Some(NOON));
     (lab, fleet)
 }
 
@@ -352,12 +375,54 @@ fn migrating_to_the_replica_host_drops_the_replica() {
 }
 
 #[test]
+fn synchronous_replica_that_is_known_to_lack_writes_needs_a_second_confirmation() {
+    for (error, host_after) in [("", 2), ("it is disconnected", 1)] {
+        let (mut lab, mut fleet) = synchronous_lab();
+        let status = ReplicaStatus::Sender(error.to_owned());
+        let replicas = vec![ObservedReplica { vm: vm(1), status }];
+        lab.apply(HostCommand::ObserveReplicas { host: host(1), replicas }).unwrap();
+        lose(&mut lab, host(1), FailoverScope::Protected);
+        settle(&mut lab, &mut fleet, at(1));
+        assert_eq!(db(&lab.state).status.host, Some(host(host_after)));
+        lose(&mut lab, host(1), FailoverScope::All);
+        settle(&mut lab, &mut fleet, at(2));
+        let status = &db(&lab.state).status;
+        assert_eq!((status.host, status.origin), (Some(host(2)), DiskOrigin::Replica));
+        assert_eq!(replica_host(&lab), Some(host(1)), "its disks need only the changes");
+    }
+}
+
+#[test]
+fn vm_swaps_places_with_its_synchronous_replica_without_needing_more_space() {
+    let (mut lab, _) = synchronous_lab();
+    let (operation, to) = (operation(70), Some(host(2)));
+    lab.apply(VmCommand::Migrate {
+        vm: vm(1),
+        to,
+        operation,
+        expected: None,
+        auto_converge: false,
+    })
+    .unwrap();
+    let entry = lab.state.desired_set(host(2)).unwrap().vms[0].clone();
+    assert!(entry.migrates_to_replica);
+    let seen =
+        novacron_protocol::wire::desired::ObservedVm::new(vm(1), entry.revision, VmState::Running);
+    lab.apply(HostCommand::Observe { host: host(2), generation: entry.revision, vms: vec![seen] })
+        .unwrap();
+    assert_eq!((db(&lab.state).status.host, replica_host(&lab)), (Some(host(2)), Some(host(1))));
+    for host in [1, 2].map(host) {
+        assert_eq!(lab.state.host(host).unwrap().status.allocated, lab.state.usage_of(host));
+    }
+}
+
+#[test]
 fn invalid_replication_settings_are_rejected() {
     let (mut lab, _) = lab(2);
     for (every, text) in [(59_000, "must be 1m to 7d, not 59s"), (700_000_000, "must be 1m to 7d")]
     {
         let (named, message) =
-            field(lab.edit(1, spec(Some(ReplicationInterval(Millis(every)))), 80));
+            field(lab.edit(1, spec(Some(Replication::Every(Millis(every)))), 80));
         assert_eq!(named, "replicate");
         assert!(message.contains(text), "{message}");
     }

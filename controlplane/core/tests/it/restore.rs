@@ -13,7 +13,7 @@ use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::missing::DiskSource;
 use novacron_protocol::storage::replica::{
-    ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
+    ObservedReplica, ReplicaStatus, Replication, ReplicationSide,
 };
 use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart};
 use novacron_protocol::vm::{DataDisk, DiskRetention, StopMode, TargetState, VmState};
@@ -116,7 +116,7 @@ fn with_replicated_vm() -> Fixture {
     }
     let mut new = fixture::new_vm(1, "db");
     new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
-    new.spec.replicate = Some(ReplicationInterval(Millis(900_000)));
+    new.spec.replicate = Some(Replication::Every(Millis(900_000)));
     lab.apply(VmCommand::Create(new)).unwrap();
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();

@@ -80,7 +80,7 @@ fn apply(schema: &mut Value, bound: Bound) {
         "object" => (["minProperties", "maxProperties"], Some("additionalProperties")),
         // No text has to be a thousand characters long, so this is a duration such as `90s`.
         "string" if bound.min >= 1_000 => {
-            return extend(schema, &duration(Millis(bound.min), Millis(bound.max)));
+            return extend(schema, &duration(Millis(bound.min), Millis(bound.max), bound.pattern));
         }
         "string" => (["minLength", "maxLength"], None),
         _ => (["minimum", "maximum"], None),
@@ -197,13 +197,14 @@ pub(super) fn string(regex: &str) -> Value {
     json!({ "type": "string", "pattern": format!("^{regex}$") })
 }
 
-/// Returns the pattern of the durations from `min` to `max`, such as `90s` or `5m`.
-fn duration(min: Millis, max: Millis) -> Value {
+/// Returns the pattern of the durations from `min` to `max`, such as `90s` or `5m`, and of `other`.
+fn duration(min: Millis, max: Millis, other: Option<&str>) -> Value {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
     let choices: Vec<_> = units
         .into_iter()
         .filter(|(_, scale)| *scale <= max.0)
         .map(|(unit, scale)| format!("({}){unit}", numbers(min.0.div_ceil(scale), max.0 / scale)))
+        .chain(other.map(str::to_owned))
         .collect();
     pattern(&format!("({})", choices.join("|")))
 }

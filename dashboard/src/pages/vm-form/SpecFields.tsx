@@ -147,7 +147,7 @@ function PolicyFields({ spec }: SpecProps) {
       <TextField
         label="Replication interval"
         required={spec.value.ha === "restart"}
-        hint="Time between disk copies to another host, such as 15m"
+        hint="Time between disk copies to another host, such as 15m. In LVM and ZFS pools, enter sync to copy every write."
         {...spec.text("replicate")}
       />
       <TextField
@@ -215,6 +215,11 @@ function HardwareFields({ spec }: SpecProps) {
         label="Maximum memory"
         hint="Limit for growing without a restart; reserved on the host"
         {...spec.number("memory_max")}
+      />
+      <SizeField
+        label="Hotplug limit"
+        hint="Limit for adding memory without a restart; not reserved"
+        {...spec.number("memory_hotplug_max")}
       />
       <TextField
         label="CPU model"

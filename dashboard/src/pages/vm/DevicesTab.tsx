@@ -109,7 +109,10 @@ export function DevicesTab({ vm }: { vm: Vm }) {
           items={[
             ["Image", imageName(spec.image)],
             ["vCPUs", withMaximum(spec.cpus, spec.cpus_max, String)],
-            ["Memory", withMaximum(spec.memory, spec.memory_max, formatBytes)],
+            [
+              "Memory",
+              withMaximum(spec.memory, spec.memory_max ?? spec.memory_hotplug_max, formatBytes),
+            ],
             ["CPU model", pin?.cpu_model ?? spec.cpu_model],
             ["Machine type", pin?.machine ?? spec.machine],
             ["Guest OS", spec.os ?? "linux"],

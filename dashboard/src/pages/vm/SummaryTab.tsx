@@ -102,6 +102,7 @@ const ON_HOST_FAILURE = {
 export function SummaryTab({ vm }: { vm: Vm }) {
   const seesHost = usePermissions(vm.project).can("read", "hosts", vm.site);
   const { spec, host, replica, addresses = [] } = vm;
+  const isSynchronous = spec.replicate === "sync";
   const hostLink =
     host && seesHost ? <Link to={paths.host(host.name)}>{host.name}</Link> : host?.name;
   return (
@@ -153,9 +154,15 @@ export function SummaryTab({ vm }: { vm: Vm }) {
               vm.standby ? ["Standby host", vm.standby] : null,
               vm.encryption ? ["Encryption", sentenceCase(vm.encryption)] : null,
               vm.unprotected ? ["Unprotected", sentenceCase(vm.unprotected)] : null,
-              ["Replication", spec.replicate ? `Every ${spec.replicate}` : "Off"],
+              [
+                "Replication",
+                isSynchronous ? "Synchronous" : spec.replicate ? `Every ${spec.replicate}` : "Off",
+              ],
               replica && ["Replica host", replica.host?.name],
-              replica && ["Last replicated", <Time key="replicated" at={replica.at} />],
+              replica &&
+                (isSynchronous
+                  ? ["Replica", sentenceCase(replica.reason ?? "in sync")]
+                  : ["Last replicated", <Time key="replicated" at={replica.at} />]),
               ["Delete protection", spec.delete_protection ? "On" : "Off"],
             ]}
           />

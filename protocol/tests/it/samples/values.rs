@@ -12,7 +12,9 @@ use novacron_protocol::scheduling::dedicated::DedicatedInventory;
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile, ManifestFile};
 use novacron_protocol::storage::missing::DiskIds;
 use novacron_protocol::storage::pool::DiskCache;
-use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole, ReplicationInterval};
+use novacron_protocol::storage::replica::{
+    ReplicaConnection, ReplicaDisk, ReplicaFile, ReplicaFileRole, Replication,
+};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
@@ -173,6 +175,7 @@ pub(super) fn spec() -> VmSpec {
         host_labels: Labels::from_pairs(["gpu=yes"]).unwrap(),
         cpus_max: Some(VcpuCount(4)),
         memory_max: Some(ByteCount::gib(2)),
+        memory_hotplug_max: None,
         cpu_model: Some(local_name("EPYC")),
         machine: Some(local_name("q35")),
         firmware: Firmware::Uefi,
@@ -217,7 +220,7 @@ pub(super) fn spec() -> VmSpec {
         on_disconnect: OnDisconnect::StopAfter(Millis(600_000)),
         on_drift: OnDrift::Adopt,
         ha: HaPolicy::Restart,
-        replicate: Some(ReplicationInterval(Millis(900_000))),
+        replicate: Some(Replication::Every(Millis(900_000))),
         ..VmSpec::new(VcpuCount(2), ByteCount::mib(512), ImageId(digest()))
     }
 }
@@ -259,6 +262,7 @@ pub(super) fn desired_set() -> DesiredSet {
         retention: DiskRetention::All,
         trash: None,
         ports: Vec::new(),
+        migrates_to_replica: false,
         cluster_move: None,
         claim: None,
         failover: None,
@@ -273,6 +277,24 @@ pub(crate) fn pin() -> PlatformPin {
         cpu_model: local_name("EPYC"),
         cpu_features: ["avx2", "rfds-clear"].into_iter().collect(),
         hardware_version: HardwareVersion::V1,
+    }
+}
+
+pub(super) fn replica_connection() -> ReplicaConnection {
+    let (size, pair) = (ByteCount::gib(4), novacron_protocol::ObjectId::from_uuid(vm().as_uuid()));
+    ReplicaConnection {
+        vm: vm(),
+        addresses: ([192, 0, 2, 1].into(), [192, 0, 2, 2].into()),
+        secret: 7,
+        timeout: Millis(2_500),
+        has_diverged: true,
+        disks: vec![ReplicaDisk {
+            file: replica_file(),
+            size,
+            pair,
+            port: 21_000,
+            restarts: false,
+        }],
     }
 }
 

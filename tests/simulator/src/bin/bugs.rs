@@ -42,6 +42,7 @@ fn is_found(bug: InjectedBug, first: u64) -> bool {
         InjectedBug::RecreateMissingDisk
         | InjectedBug::OvertakeBackup
         | InjectedBug::KeepFutureTime
+        | InjectedBug::WriteBeforeRetraction
         | InjectedBug::TrustFirstHost => Scenario::Data,
         _ if InjectedBug::IN_LEASE_PROTOCOL.contains(&bug) => Scenario::Site,
         _ => Scenario::Cluster,

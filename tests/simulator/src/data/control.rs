@@ -50,10 +50,10 @@ impl ControlPlane {
     pub(super) fn new(case: &TestCase) -> Self {
         let (mut state, clock) =
             (bootstrap::first_state(&TestCase { members: 1, ..case.clone() }), Clock::new());
-        for command in repository::create()
-            .into_iter()
-            .chain([TrashCommand::SetRetention(RETENTION.into()).into()])
-        {
+        for command in repository::create().into_iter().chain([
+            TrashCommand::SetRetention(RETENTION.into()).into(),
+            super::sync::create_pool(),
+        ]) {
             let envelope = Envelope::system(clock.timestamp(Duration::ZERO), command);
             state.apply(state.applied().next(), &envelope).expect("bootstrap commands are valid");
         }

@@ -5,6 +5,7 @@ use novacron_controlplane_core::resources::vm::migration::Phase;
 use super::backups::HostBackups;
 use super::control::Leader;
 use super::files::HostFiles;
+use super::sync::DrbdState;
 use super::{DataWorld, TICK};
 use crate::bootstrap;
 use crate::env::clock::Clock;
@@ -40,11 +41,13 @@ impl DataWorld {
             FaultKind::AgentStops { host } => self.hosts[host].stop_agent(),
             FaultKind::HostPowerCut { host } => {
                 self.hosts[host].machine.cut_power();
+                self.hosts[host].drbd = DrbdState::default();
                 self.hosts[host].stop_agent();
             }
             FaultKind::HostReinstalled { host: node } => {
                 let host = &mut self.hosts[node];
                 host.machine.erase();
+                host.drbd = DrbdState::default();
                 host.stop_agent();
                 host.files = HostFiles::new(bootstrap::host_name(node), self.rng.fork());
                 (host.backups, host.must_rejoin) = (HostBackups::default(), true);

@@ -13,6 +13,7 @@ use super::DataWorld;
 use super::backups::HostBackups;
 use super::files::{HostFiles, StoredReplica};
 use super::ledger::name_of;
+use super::sync::{self, DrbdState};
 use crate::bootstrap::{host_id, host_name};
 use crate::checks::{Invariant, Violation};
 use crate::env::clock::Clock;
@@ -24,6 +25,7 @@ pub(super) struct DataHost {
     pub(super) machine: Machine,
     pub(super) files: HostFiles,
     pub(super) backups: HostBackups,
+    pub(super) drbd: DrbdState,
     pub(super) clock: Clock,
     pub(super) session: Option<Session>,
     pub(super) is_cut_off: bool,
@@ -44,8 +46,11 @@ pub(super) struct Session {
 
 impl DataHost {
     pub(super) fn new(node: usize, mut rng: SimRng) -> Self {
+        let mut machine = Machine::new(host_id(0, node), node, false, rng.fork());
+        machine.add_pool(sync::pool_name());
         Self {
-            machine: Machine::new(host_id(0, node), node, false, rng.fork()),
+            machine,
+            drbd: DrbdState::default(),
             files: HostFiles::new(host_name(node), rng),
             backups: HostBackups::default(),
             clock: Clock::new(),
@@ -92,7 +97,7 @@ impl DataHost {
         }
     }
 
-    fn replication_side(&self, vm: VmId) -> Option<&ReplicationSide> {
+    pub(super) fn replication_side(&self, vm: VmId) -> Option<&ReplicationSide> {
         Some(&self.machine.core()?.desired().replicas.iter().find(|it| it.vm == vm)?.side)
     }
 
@@ -126,7 +131,9 @@ impl DataWorld {
             self.step_backups(node);
             self.replicate(node);
         }
+        self.step_sync(node);
         self.turn_agent(node);
+        self.check_takeovers(node)?;
         self.hosts[node].report_replicas();
         for vm in vms {
             if !self.hosts[node].is_writing(vm) {
@@ -135,7 +142,7 @@ impl DataWorld {
             if self.hosts[..node].iter().any(|other| other.is_writing(vm)) {
                 return Err(Invariant::VmsRunOnce.violated(format!("{} runs twice", name_of(vm))));
             }
-            self.write(node, vm)?;
+            self.write_through_drbd(node, vm)?;
         }
         Ok(())
     }
@@ -144,8 +151,8 @@ impl DataWorld {
         let (now, host) = (self.ledger.now, &mut self.hosts[node]);
         let core = host.machine.core()?;
         let listed = core.desired().replicas.iter().filter(|it| core.may_replicate(it.vm));
-        let wanted =
-            listed.filter_map(|it| Some((it.vm, core.vm(it.vm)?.0.spec.replicate?.0.into())));
+        let wanted = listed
+            .filter_map(|it| Some((it.vm, core.vm(it.vm)?.0.spec.replicate?.interval()?.into())));
         host.replication.handle_wanted(now, &BTreeMap::from_iter(wanted));
         let vm = host.replication.due(now)?;
         match self.send_replica(node, vm) {

@@ -51,6 +51,8 @@ pub(super) struct Ledger {
     released: BTreeSet<Content>,
     erased: Vec<Erasure>,
     pub(super) effects: BTreeMap<Effect, u32>,
+    /// The VMs with a write that their replica lacks.
+    pub(super) unreplicated: BTreeSet<VmId>,
     pub(super) purged_vms: BTreeSet<VmId>,
     pub(super) purged_entries: BTreeSet<ObjectId>,
     events: Vec<(Duration, String)>,

@@ -158,12 +158,14 @@ impl Operator {
         let mut spec =
             Box::new(VmSpec::new(VcpuCount(1), ByteCount::mib(256), bootstrap::image_id()));
         spec.stop_timeout = "10s".parse().expect("the duration is valid");
-        (spec.ha, spec.replicate) = match self.rng.below(5) {
+        (spec.ha, spec.replicate) = match self.rng.below(7) {
+            5.. => (HaPolicy::Restart, "sync".parse().ok()),
             0 => (HaPolicy::None, None),
             1 => (HaPolicy::None, "1m".parse().ok()),
             2 => (HaPolicy::Restore, None),
             _ => (HaPolicy::Restart, "1m".parse().ok()),
         };
+        spec.root.pool = spec.is_synchronous().then(super::sync::pool_name);
         let id = VmId::from_uuid(Uuid::from_u128(self.created));
         NewVm {
             id,

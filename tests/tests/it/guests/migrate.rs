@@ -101,3 +101,32 @@ fn paused_vm_keeps_its_state_and_snapshots_whether_or_not_it_moves() -> Result<(
         assert_on(lab, 0, "running kept")
     })
 }
+
+#[test]
+fn plugged_memory_moves_with_the_vm_and_is_part_of_its_next_start() -> Result<()> {
+    TWO_HOSTS.run(|lab| {
+        lab.fleet().import_disk("boot", &lab.guest)?;
+        run(lab, "host cordon h2")?;
+        lab.create_vm(
+            "name = 'box'\nimage = 'boot'\nmemory = '128MiB'\nmemory_hotplug_max = '1GiB'",
+        )?;
+        run(lab, "host uncordon h2")?;
+        let assert_mib = |host: usize, base: u64, plugged: u64| {
+            let expected = format!("base memory: {} plugged memory: {}", base << 20, plugged << 20);
+            let query = ["qemu-monitor-command box --hmp 'info memory_size_summary'"];
+            wait::for_true(&expected, TIMEOUT, || {
+                let found = virsh(&lab.hosts[host].space, &query)?;
+                Ok(found.split_whitespace().collect::<Vec<_>>().join(" ") == expected)
+            })
+        };
+        run(lab, "vm resize box --memory 384MiB")?;
+        assert_mib(0, 128, 256)?;
+        run(lab, "vm migrate box")?;
+        assert_on(lab, 1, "running")?;
+        run(lab, "vm resize box --memory 512MiB")?;
+        assert_mib(1, 128, 384)?;
+        run(lab, "vm stop box --force")?;
+        run(lab, "vm start box")?;
+        assert_mib(1, 512, 0)
+    })
+}

@@ -65,7 +65,6 @@ mod long {
 
             sh("mount -o remount,size=4g $0")?;
             let before = worked()?;
-            fleet.cli.run(&["vm", "resume", VM])?;
             wait::for_true("the guest to verify its disk", LIMIT, || {
                 Ok(worked()? > 2 * before + 4)
             })?;

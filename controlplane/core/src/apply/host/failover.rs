@@ -97,6 +97,10 @@ impl Transaction<'_> {
         for vm in vms {
             self.evict(vm.meta.id, from);
             let disks = match self.assign_host(vm.meta.id, to) {
+                Some(_) if vm.spec.is_synchronous() => {
+                    self.replicate_to_former_host(vm.meta.id, from);
+                    "from its synchronous replica, which lacks any writes since the two hosts lost contact".to_owned()
+                }
                 Some(at) => format!("from its replica of {at}"),
                 None if self.are_disks_shared(&vm) && vm.status.restore.is_none() => {
                     "with its shared disks".to_owned()

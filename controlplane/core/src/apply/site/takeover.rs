@@ -15,7 +15,7 @@ use crate::resources::event::EventKind;
 use crate::resources::host::Host;
 use crate::resources::operation::OperationStatus;
 use crate::resources::vm::Vm;
-use crate::resources::vm::replica::{Replica, format_minute};
+use crate::resources::vm::replica::format_minute;
 use crate::state::TakeoverNews;
 use crate::store::Manifest;
 
@@ -54,12 +54,10 @@ impl Transaction<'_> {
         }
         if is_partner && has_moved && before.spec.replicate.is_some() {
             // The new host has been replicating to the former one, if that is up.
-            let address = self.host(former).and_then(Host::address).filter(|_| is_former_up);
-            let replica = address.map(|address| Replica::new(former, address, before.disk_usage()));
-            self.change_replicas(id, |replicas| {
-                replicas.remove(former);
-                replica.into_iter().for_each(|replica| replicas.direct_to(replica));
-            });
+            self.change_replicas(id, |replicas| replicas.remove(former));
+            if is_former_up || before.spec.is_synchronous() {
+                self.replicate_to_former_host(id, former);
+            }
         }
         // No lease record shows such a takeover, so the former host's peers must hold it off.
         // A host that was off counts as connected until the leader notices its silence.
@@ -136,6 +134,7 @@ impl Transaction<'_> {
     /// Describes the disks with which `vm`, as it was before its takeover, has started.
     fn disk_source(&self, vm: &Vm) -> String {
         match vm.status.standby.as_ref().map(|it| &it.plan.disks) {
+            _ if vm.spec.is_synchronous() => "from its synchronous replica".to_owned(),
             // Replication goes on while the site is cut off.
             _ if vm.spec.replicate.is_some() => {
                 match vm.status.replicas.complete().and_then(|it| it.at).map(format_minute) {

@@ -16,6 +16,7 @@ use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::admission::{VmActivity, VmRequest};
 use crate::resources::vm::migration::{Migration, MigrationEvent, MigrationReadiness, Phase};
+use crate::resources::vm::replica::ReplicaSet;
 use crate::resources::vm::{Vm, VmReport};
 
 impl Transaction<'_> {
@@ -84,6 +85,9 @@ impl Transaction<'_> {
             has_source_rejoined: false,
         };
         self.begin_operation(operation, OperationKind::MigrateVm, OperationSubject::Vm(id))?;
+        if self.vm(id).is_some_and(|vm| vm.is_synchronous_with(to)) {
+            self.change_replicas(id, ReplicaSet::release_space);
+        }
         self.reserve(to, &usage);
         self.assign_dedicated(id, to);
         self.change_migration(id, Some(migration));
@@ -195,6 +199,7 @@ impl Transaction<'_> {
         let (Some(from), Some(mut migration)) = (vm.status.host, vm.status.migration.take()) else {
             return;
         };
+        let swaps_with_replica = vm.is_synchronous_with(migration.peer);
         vm.status.host = Some(migration.peer);
         vm.status.add_former_host(from);
         // Disks that were detached from the VM do not migrate with it, so stop tracking them.
@@ -225,6 +230,11 @@ impl Transaction<'_> {
         // Drop any disk replica on the migration destination, because a replica on the VM's own
         // host does not protect against host failure.
         self.change_replicas(id, |replicas| replicas.remove(own));
+        if swaps_with_replica {
+            self.replicate_to_former_host(id, from);
+            self.change_replicas(id, ReplicaSet::release_space);
+        }
+        self.drop_distant_sync_replicas(id);
         self.touch_replica_hosts(id);
         // Block automatic failover until the destination host acknowledges that it owns the VM.
         // Until then, that host might not stop the VM on losing contact with the control plane, so

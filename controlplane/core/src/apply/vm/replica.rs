@@ -13,6 +13,7 @@ use crate::constraints;
 use crate::outcome::{ApplyResult, Outcome};
 use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
+use crate::resources::host::Host;
 use crate::resources::vm::Vm;
 use crate::resources::vm::admission::VmRequest;
 use crate::resources::vm::replica::{Replica, ReplicaSet, format_minute};
@@ -163,6 +164,27 @@ impl Transaction<'_> {
         }
         self.change_replicas(id, |replicas| replicas.remove(host));
         at.map(format_minute)
+    }
+
+    /// Makes the host that a VM has left its replica host. The disks there then get only the changes,
+    /// if the replica is synchronous.
+    pub(crate) fn replicate_to_former_host(&mut self, id: VmId, former: HostId) {
+        let replica = self.vm(id).zip(self.host(former)).and_then(|(vm, host)| {
+            Some(Replica::new(former, self.replication_address(vm, host)?, vm.disk_usage()))
+        });
+        self.change_replicas(id, |replicas| {
+            replica.into_iter().for_each(|it| replicas.direct_to(it));
+        });
+    }
+
+    /// Drops the synchronous replicas outside the VM's site, whose link every write would cross.
+    pub(crate) fn drop_distant_sync_replicas(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id).filter(|vm| vm.spec.is_synchronous()) else { return };
+        let site_of = |host| self.host(host).map(Host::site_name);
+        let hosts = vm.status.replicas.iter().map(|it| it.host);
+        let distant =
+            Vec::from_iter(hosts.filter(|it| site_of(*it) != vm.status.host.and_then(site_of)));
+        self.change_replicas(id, |replicas| distant.into_iter().for_each(|it| replicas.remove(it)));
     }
 
     /// Whether `replica_host` may have the only surviving copy of the disks of `vm`.

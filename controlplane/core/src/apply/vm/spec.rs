@@ -90,10 +90,20 @@ impl Transaction<'_> {
             let message = "disks in a shared pool cannot be replicated; remove `replicate`";
             return Err(Rejection::invalid("replicate", message));
         }
-        let lacking = self.pool_without(PoolFeature::Replicas, pools.map(Option::as_ref));
-        if let Some(pool) = lacking.filter(|_| spec.replicate.is_some()) {
+        let lacking = |feature| self.pool_without(feature, pools.clone().map(Option::as_ref));
+        if spec.is_synchronous() {
+            if pools.clone().any(Option::is_none) || lacking(PoolFeature::SyncReplicas).is_some() {
+                let message =
+                    "`sync` needs all disks in LVM or ZFS pools; move them, or set an interval";
+                return Err(Rejection::invalid("replicate", message));
+            }
+        } else if let Some(pool) =
+            lacking(PoolFeature::Replicas).filter(|_| spec.replicate.is_some())
+        {
             let kind = pool.spec.settings.backend.kind();
-            let message = format!("disks in {pool} cannot be replicated: its type is {kind}");
+            let message = format!(
+                "disks in {pool} cannot be replicated at an interval: its type is {kind}; use `sync`"
+            );
             return Err(Rejection::invalid("replicate", message));
         }
         let are_all_shared = !shared.is_empty() && !shared.contains(&false);

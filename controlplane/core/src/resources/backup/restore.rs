@@ -77,6 +77,9 @@ pub fn adapted_spec(
     }
     for pool in spec.disks.iter_mut().map(|disk| &mut disk.pool).chain([&mut spec.root.pool]) {
         let missing = pool.take_if(|pool| !has_pool(pool));
+        if missing.is_some() && spec.replicate.take_if(|it| it.interval().is_none()).is_some() {
+            warnings.push("`replicate` is off, because `sync` needs an LVM or ZFS pool".to_owned());
+        }
         if missing.is_some() && spec.ha == HaPolicy::Restart && spec.replicate.is_none() {
             spec.ha = HaPolicy::None;
             warnings.push("`ha` is off, because the disks are no longer shared".to_owned());

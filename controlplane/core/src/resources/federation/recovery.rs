@@ -211,7 +211,7 @@ impl RecoveryPlan {
     /// Describes a replica that is more than two replication intervals old at the time `now`.
     pub fn overdue_replica(&self, now: Timestamp) -> Option<String> {
         self.status.members.iter().find_map(|member| {
-            let (name, interval) = (&member.vm.name, member.vm.spec.replicate?.0);
+            let (name, interval) = (&member.vm.name, member.vm.spec.replicate?.interval()?);
             (now > member.replica_at()? + interval + interval).then(|| {
                 format!(
                     "the replica of VM {name} is older than twice its interval of {interval}; \

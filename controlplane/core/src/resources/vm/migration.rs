@@ -137,6 +137,9 @@ impl Vm {
         }
         let Some(migration) = &self.status.migration else { return desired };
         let (attempt, address) = (migration.attempt, migration.address);
+        let migrates_to_replica =
+            migration.phase < Phase::Switchover && self.is_synchronous_with(migration.peer);
+        let desired = DesiredVm { migrates_to_replica, ..desired };
         let route = |to| MigrationTarget { attempt, to, address };
         if own == Some(host) {
             let migration_role = match migration.phase {

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::{
     DesiredReplica, ReplicaGap, ReplicaStatus, ReplicatedDisks, ReplicationSide,
 };
@@ -117,6 +118,14 @@ impl ReplicaSet {
         self.all.push(replica);
     }
 
+    /// Gives up the space of the current replica, while a migration counts it for the VM. The replica
+    /// is placed again afterwards.
+    pub(crate) fn release_space(&mut self) {
+        if let Some(current) = self.all.last_mut() {
+            (current.disk, current.pools) = Default::default();
+        }
+    }
+
     pub(crate) fn remove(&mut self, host: HostId) {
         self.all.retain(|replica| replica.host != host);
     }
@@ -176,11 +185,24 @@ impl Vm {
     /// disks.
     ///
     /// Returns true if the VM uses disk replication but has no complete replica of its current
-    /// disks, unless an operator has accepted the loss of that host's data.
+    /// disks, unless an operator has accepted the loss of that host's data. Only the site knows whether
+    /// a synchronous replica has every write, so the control plane never uses one by itself.
     pub(crate) fn is_only_on(&self, lost: &Host) -> bool {
-        self.spec.replicate.is_some()
-            && (self.status.replicas.complete().is_none() || self.replica_gap().is_some())
-            && !lost.status.given_up
+        let is_unconfirmed = lost.status.connectivity != Connectivity::Down;
+        let may_be_stale = self.is_out_of_sync() || (self.spec.is_synchronous() && is_unconfirmed);
+        let is_lacking = self.status.replicas.complete().is_none() || self.replica_gap().is_some();
+        self.spec.replicate.is_some() && (is_lacking || may_be_stale) && !lost.status.given_up
+    }
+
+    /// Whether the VM's host has reported that the synchronous replica lacks writes.
+    pub(crate) fn is_out_of_sync(&self) -> bool {
+        self.spec.is_synchronous() && !self.status.replicas.last_error.is_empty()
+    }
+
+    /// Whether `host` has or is getting the VM's synchronous replica.
+    pub(crate) fn is_synchronous_with(&self, host: HostId) -> bool {
+        self.spec.is_synchronous()
+            && self.status.replicas.current().is_some_and(|it| it.host == host)
     }
 
     /// Returns what keeps the VM from failing over to its complete replica, if it has one.

@@ -17,7 +17,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::storage::missing::DiskSource::{self, Backup, Empty, Replica};
 use novacron_protocol::storage::replica::{
-    ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
+    ObservedReplica, ReplicaStatus, Replication, ReplicationSide,
 };
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, DiskOrigin, DiskRetention, StopMode, TargetState, VmState};
@@ -35,7 +35,7 @@ const BOTH: &[&str] = &["system", "data"];
 fn with_copies(copies: &[DiskSource]) -> Fixture {
     let (mut lab, mut spec, size) = (cluster(), *new_vm(1, "db").spec, ByteCount::gib(1));
     spec.disks = BOTH.iter().map(|disk| DataDisk::new(name(disk), size)).collect();
-    spec.replicate = Some(ReplicationInterval(Millis(900_000)));
+    spec.replicate = Some(Replication::Every(Millis(900_000)));
     lab.edit(1, spec, 2).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();

@@ -248,5 +248,5 @@ fn zpool_belongs_to_one_pool_and_its_disks_cannot_be_replicated() {
     new.spec.disks = vec![DataDisk { pool: Some(name("zfs")), ..disk(1) }];
     new.spec.replicate = "15m".parse().ok();
     let refused = lab.apply(VmCommand::Create(new)).unwrap_err().message;
-    assert!(refused.contains("cannot be replicated: its type is zfs"), "{refused}");
+    assert!(refused.contains("at an interval: its type is zfs; use `sync`"), "{refused}");
 }

@@ -6,7 +6,7 @@ use novacron_controlplane_core::command::{
 };
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::site::register::{Ownership, TakeoverCause};
-use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval, ReplicationSide};
+use novacron_protocol::storage::replica::{DesiredReplica, Replication, ReplicationSide};
 use novacron_protocol::vm::{
     DataDisk, DiskRetention, HaPolicy, StopMode, TargetState, VmState, VmStatus,
 };
@@ -172,7 +172,7 @@ fn former_host_keeps_the_replica_of_a_vm_whose_new_host_is_silent() {
     let mut lab = VotingSite::new(2).lab;
     let mut new = new_vm(1, "till");
     new.spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(1))];
-    new.spec.replicate = Some(ReplicationInterval(Millis(60_000)));
+    new.spec.replicate = Some(Replication::Every(Millis(60_000)));
     lab.apply(VmCommand::Create(new)).unwrap();
     lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();

@@ -19,7 +19,7 @@ use novacron_protocol::federation::recovery::{
 };
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::{
-    ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
+    ObservedReplica, ReplicaStatus, Replication, ReplicationSide,
 };
 use novacron_protocol::vm::{
     DataDisk, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec, VmState,
@@ -247,7 +247,7 @@ impl Clusters {
 
 fn spec() -> VmSpec {
     let mut spec = *fixture::new_vm(1, "any").spec;
-    spec.replicate = Some(ReplicationInterval(Millis(60_000)));
+    spec.replicate = Some(Replication::Every(Millis(60_000)));
     spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(10))];
     spec
 }

@@ -15,7 +15,7 @@ use novacron_protocol::capacity::{FailureImpact, WhatIfAddition};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::scheduling::policy::SchedulingPolicySpec;
 use novacron_protocol::scheduling::rules::{AffinityRule, FailureDomain};
-use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, Replication};
 use novacron_protocol::vm::{DataDisk, HaPolicy, VmSpec, VmState};
 use novacron_protocol::{ByteCount, Labels, Millis, ObjectId, VcpuCount};
 use proptest::prelude::*;
@@ -156,7 +156,7 @@ fn reservations_follow_the_policy_deletions_and_cordons() {
 fn a_replicated_vm_has_its_reservation_on_the_host_of_its_replica() {
     let mut lab = cluster(&[8, 8, 8]);
     let mut spec = VmSpec { ha: HaPolicy::Restart, ..plain(6) };
-    spec.replicate = Some(ReplicationInterval(Millis(900_000)));
+    spec.replicate = Some(Replication::Every(Millis(900_000)));
     spec.disks = vec![DataDisk::new(name("data"), ByteCount::gib(600))];
     run(&mut lab, 1, spec, 2).unwrap();
     let stored = lab.state.vm(vm(1)).unwrap();

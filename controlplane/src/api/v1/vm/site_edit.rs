@@ -18,6 +18,7 @@ const EDITABLE: &[&str] = &[
     "topology",
     "memory",
     "memory_max",
+    "memory_hotplug_max",
     "display",
     "video",
     "sound",

@@ -354,6 +354,7 @@ pub(super) fn definition_of(vm: &Vm, delay_s: u16) -> PlanVm {
 pub(super) fn unfit_reason(spec: &VmSpec) -> Option<&'static str> {
     match (spec.replicate, spec.ha) {
         (None, _) => Some("needs `replicate` in its spec"),
+        _ if spec.is_synchronous() => Some("needs an interval for `replicate`, not `sync`"),
         (_, HaPolicy::None) => None,
         _ => Some("must have `ha = \"none\"`, because its only replica is in the peer cluster"),
     }
