@@ -39,7 +39,8 @@ class Fleet:
     def __exit__(self, *_):
         for host in self.hosts:
             host.cut_power()
-            host.file("raw").unlink()
+            for file in host.drives.values():
+                file.unlink()
         for server in self.servers:
             server.terminate()
             server.wait()

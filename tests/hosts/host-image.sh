@@ -1,6 +1,7 @@
 #!/bin/bash
 # Turns a root directory of debian-root.sh into a disk, and prints the directory that holds both. It adds
-# only an SSH key, fstab and network addresses, masks three daemons that need hardware, and disables ZFS. Needs root.
+# only an SSH key, fstab and network addresses, masks three daemons that need hardware, and disables ZFS and
+# the SAN clients. Needs root.
 #
 #   host-image.sh bookworm|trixie
 set -euo pipefail
@@ -24,8 +25,8 @@ iface enp0s2 inet manual
 END
     # Only the clients of ipmitool, NUT and smartmontools are needed.
     for unit in ipmievd nut-monitor smartmontools; do ln -sf /dev/null "$root/etc/systemd/system/$unit.service"; done
-    # Loading ZFS slows down every boot. The tests that need it enable it again.
-    rm -f "$root"/etc/systemd/system/multi-user.target.wants/zfs.target
+    # Loading ZFS and the SAN clients slows down every boot. The tests that need them enable them again.
+    rm -f "$root"/etc/systemd/system/*.wants/{zfs.target,{open-iscsi,multipathd,sanlock,wdmd,lvmlockd,lvmlocks}.service,nvm*}
     rm -f "$dir/disk.raw"
     mkfs.ext4 -q -E lazy_itable_init=0 -d "$root" "$dir/disk.raw" 24G >&2
     cp "$0" "$dir/image.stamp"

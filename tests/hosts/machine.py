@@ -53,7 +53,7 @@ def wait_for(subject, probe, timeout_s=TIMEOUT_S):
         if crashes := emulator_crashes():
             pytest.fail(crashes)
         assert time.monotonic() < deadline, f"timed out waiting for {subject}: {last}"
-        time.sleep(2)
+        time.sleep(1)
 
 
 def emulator_crashes():
@@ -72,28 +72,37 @@ needs_hardware = pytest.mark.skipif(not has_nested_kvm(), reason="needs hardware
 
 
 class Machine:
-    """The host `hNUMBER` at 192.0.2.NUMBER. Its logs go to `directory`. `devices` are further options for QEMU."""
+    """The host `hNUMBER` at 192.0.2.NUMBER. Its logs go to `directory`.
+
+    `drives` has the sizes of empty drives in MiB, by serial number. `devices` are further options for QEMU.
+    """
 
     powered = set()
 
-    def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1, tpm=False, devices=""):
+    def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1, tpm=False, drives=None, devices=""):
         self.directory, self.number, self.image = directory, number, TARGET / release
         self.name, self.address = f"h{number}", f"192.0.2.{number}"
         self.numa_nodes, self.cpus, self.has_tpm, self.devices = numa_nodes, cpus, tpm, devices
         run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
+        self.drives = {"root": self.file("raw")}
+        for serial, mib in (drives or {}).items():
+            run(["truncate", f"--size={mib}M", self.drives.setdefault(serial, self.file(f"{serial}.raw"))])
 
     def file(self, extension):
         return self.directory / f"{self.name}.{extension}"
 
     def power_on(self):
-        socket, tap = Path(f"/run/{self.name}.nbd"), f"tap{self.number}"
-        socket.unlink(missing_ok=True)
-        # The cache filter is the drive's write cache: it passes data on only when the host flushes.
-        self.drive = subprocess.Popen([
-            "nbdkit", "--foreground", "--unix", socket, "--filter=cache", "--filter=fua",
-            "file", self.file("raw"), "cache=writeback", "fuamode=discard",
-        ])
-        wait_for("the drive", socket.exists)
+        tap, drives, self.drive_servers = f"tap{self.number}", "", []
+        for serial, file in self.drives.items():
+            (socket := Path(f"/run/{self.name}.{serial}.nbd")).unlink(missing_ok=True)
+            # The cache filter is the drive's write cache: it passes data on only when the host flushes.
+            self.drive_servers.append(subprocess.Popen([
+                "nbdkit", "--foreground", "--unix", socket, "--filter=cache", "--filter=fua",
+                "file", file, "cache=writeback", "fuamode=discard",
+            ]))
+            wait_for("the drive", socket.exists)
+            drives += f" -drive if=none,id={serial},format=raw,file=nbd:unix:{socket} -device virtio-blk-pci,drive={serial}"
+            drives += ",addr=1" if serial == "root" else f",serial={serial},addr={0x10 + len(self.drive_servers):x}"
         run(f"ip link show {tap} || ip tuntap add {tap} mode tap; ip link set {tap} master lan up")
         options = "-accel kvm -cpu host" if has_nested_kvm() else EMULATION
         options += f"""
@@ -101,7 +110,7 @@ class Machine:
             -uuid 6e657374-6564-4000-8000-00000000000{self.number} -nodefaults -display none
             -monitor unix:/run/{self.name}.monitor,server,nowait
             -device intel-iommu,intremap=on,caching-mode=on
-            -drive if=none,id=root,format=raw,file=nbd:unix:{socket} -device virtio-blk-pci,drive=root,addr=1
+            {drives}
             -netdev tap,id=lan,ifname={tap},script=no,downscript=no
             -device virtio-net-pci,netdev=lan,addr=2,mac=52:54:00:00:01:0{self.number}
             -device pcie-root-port,id=pcie1,chassis=1,addr=3 -device igb,bus=pcie1
@@ -150,7 +159,7 @@ class Machine:
     def cut_power(self):
         """Stops the host at once. It loses its page cache and every write that its drive has not flushed."""
         Machine.powered.discard(self)
-        for process in (self.qemu, self.drive):
+        for process in (self.qemu, *self.drive_servers):
             process.kill()
             process.wait()
         subprocess.run([*self._ssh(), "-O", "exit"], capture_output=True, check=False)

@@ -202,7 +202,8 @@ def test_power_cut_with_a_lost_drive_keeps_the_data_and_activates_nothing_of_a_g
     fleet.cli("vm disk attach lvm data --size 4MiB --pool lvm")
     wait_for("the disk", lambda: fleet.guest("lvm", f"ls {DATA_DEVICE}").startswith("/dev"))
     fleet.cli("vm snapshot create lvm before")
-    data["lvm"], volume = fleet.write("lvm"), device_of(fleet, "lvm", "datadata").removeprefix("/dev/")
+    data["lvm"], name = fleet.write("lvm"), device_of(fleet, "lvm", "datadata").rpartition("/")[2]
+    [volume] = [it for it in host.run("lvs --noheadings -o lv_full_name").split() if it.endswith(f"/{name}")]
     host.run(f"systemctl kill --signal=STOP novacron-agent; lvrename {volume} {volume}.next; sync")
     host.cut_power()
     for serial in ("lvm2", "zfs2"):
