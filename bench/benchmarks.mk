@@ -65,6 +65,12 @@ bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK
 	$(BUILD_BENCH)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick) $(if $(SHARED),--shared)
 
+bench-replica: $(if $(PACKAGES),,package) ## Compare a synchronous replica with plain DRBD and local disks on stock hosts (root); QUICK=1
+	@packaging/setup.sh build lab debian hosts
+	tests/hosts/host-image.sh trixie >/dev/null
+	tests/hosts/guest-image.sh >/dev/null
+	PATH=$$PATH:/usr/sbin PYTHONPATH=tests/hosts tests/hosts/isolate.sh /usr/bin/python3 -B -u bench/replica.py $(if $(QUICK),512,4096)
+
 bench-federation: ## Compare migration and VM lists across clusters with those within one (root); QUICK=1
 	@packaging/setup.sh build lab
 	$(BUILD_BENCH)

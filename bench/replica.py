@@ -1,0 +1,130 @@
+"""Measures a synchronous replica on two stock hosts, and writes target/bench/replica.jsonl.
+
+    replica.py DATA_MIB
+
+- `iops`: writes of 4 KiB to a VM's disk, against a DRBD resource that is configured by hand.
+- `resync_bytes`: what DRBD sends after an outage of its link, against the changed data.
+- `migrated_bytes`: what the source sends to migrate a VM with DATA_MIB of random data, against a VM without a replica.
+"""
+
+import json
+import re
+import statistics
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from fleet import LEASE_S, Fleet
+from machine import ROOT, run, wait_for
+from test_replicas import is_in_sync, without_drbd
+
+ROUNDS = 5
+WRITES = 2_000
+#: The part of a disk that the writes go to. It is filled first, so that no write allocates.
+AREA_MIB = 128
+#: Under emulation, a copy of 4 GiB takes this long.
+COPY_TIMEOUT_S = 3_600
+
+
+def set_up(fleet, data_mib):
+    run(f"head -c {data_mib}M /dev/urandom >{fleet.work}/data")
+    data = f"-drive if=none,id=data,format=raw,readonly=on,file={fleet.work}/data -device virtio-blk-pci,drive=data,serial=data"
+    hosts = [fleet.boot("trixie", drives={"fast": 2 * data_mib + 4096}, devices=data) for _ in range(2)]
+    fleet.start_member()
+    fleet.cli(f"site create default --lease {LEASE_S}s")
+    fleet.cli("pool create fast --lvm-thin vg/data")
+
+    def join(host):
+        fleet.join(host, '[reserve]\ndisk = "0MiB"')
+        wait_for("the pool", lambda: host.name in fleet.cli("pool show fast"))
+        fleet.cli(f"pool format fast --host {host.name} --drive fast")
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(join, hosts))
+
+
+def create(fleet, vm, data_mib, options=""):
+    """Creates a VM whose data disk is full, and returns its host, the other host, and that disk's device."""
+    fleet.create(vm, f"--pool fast {options}", f'disks = [{{ name = "data", size = "{data_mib}MiB", pool = "fast" }}]', memory="256MiB")
+    host = fleet.host_of(vm)
+    device = next(word for word in host.run(f"virsh domblklist {vm}").split() if ".datadata." in word)
+    if options:
+        wait_for("the replica", lambda: is_in_sync(host), COPY_TIMEOUT_S)
+    host.run(f"dd if=/dev/disk/by-id/virtio-data of={device} bs=4M iflag=direct oflag=direct", timeout_s=COPY_TIMEOUT_S)
+    return host, *(set(fleet.hosts) - {host}), device
+
+
+def configure_by_hand(first, second):
+    """Sets up a resource on thin volumes as DRBD's guide does, and returns its device on `first`."""
+    nodes = "".join(f"on {host.name} {{ address {host.address}:7789; }}\n" for host in (first, second))
+    resource = f"resource peer {{ protocol C; device /dev/drbd1; disk /dev/vg/peer; meta-disk internal;\n{nodes}}}"
+    for host in (first, second):
+        host.run(f"""cat >/etc/drbd.d/peer.res; lvcreate --thinpool vg/data --virtualsize {AREA_MIB + 4}M --name peer
+            sed -i 's/usage-count yes/usage-count no/' /etc/drbd.d/global_common.conf
+            drbdadm create-md peer; drbdadm up peer""", stdin=resource.encode())
+    first.run(f"""drbdadm wait-connect peer; drbdadm -- --clear-bitmap new-current-uuid peer/0; drbdadm primary peer
+        dd if=/dev/disk/by-id/virtio-data of=/dev/drbd1 bs=4M count={AREA_MIB // 4} oflag=direct""")
+    return "/dev/drbd1"
+
+
+def write_blocks(host, device):
+    """Writes WRITES scattered blocks of 4 KiB, 16 at a time, and returns the writes per second."""
+    options = f"-f raw -w -n -t none --pattern 85 -s 4k -S {(AREA_MIB << 20) // WRITES >> 12 << 12} -d 16 -c {WRITES}"
+    return WRITES / float(re.search(r"completed in ([\d.]+)", host.run(f"qemu-img bench {options} {device}"))[1])
+
+
+def sent_bytes(host, match, work):
+    """Returns the bytes of the IP packets that `host` sends during `work`, as far as they `match`."""
+    host.run(f"nft 'table ip meter {{ chain out {{ type filter hook postrouting priority 0; {match} counter; }}; }}'")
+    work()
+    return int(re.search(r"bytes (\d+)", host.run("nft list table ip meter; nft delete table ip meter"))[1])
+
+
+def migrated_bytes(fleet, vm, source, destination):
+    def migrate():
+        fleet.cli(f"vm migrate {vm} --detach")
+        wait_for("the migration", lambda: not fleet.json(f"vm show {vm}").get("migration"), COPY_TIMEOUT_S)
+        assert fleet.host_of(vm) == destination
+
+    return sent_bytes(source, f"ip daddr {destination.address}", migrate)
+
+
+def measure(fleet, data_mib):
+    """Yields the case, system, metric, value and unit of each figure."""
+    host, other, device = create(fleet, "sync", data_mib, "--ha")
+    devices, rates = {"novacron": device, "drbd": configure_by_hand(host, other)}, {"novacron": [], "drbd": []}
+    for _ in range(ROUNDS):
+        for system, path in devices.items():
+            rates[system].append(write_blocks(host, path))
+    for system, values in rates.items():
+        yield "writes", system, "iops", statistics.median(values), "1/s"
+    for each in (host, other):
+        each.run("drbdadm down peer")
+
+    def outage():
+        with without_drbd(other):
+            wait_for("the loss of the replica", lambda: not is_in_sync(host))
+            write_blocks(host, device)
+        wait_for("the replica", lambda: is_in_sync(host))
+
+    yield "outage", "novacron", "resync_bytes", sent_bytes(host, f"ip daddr {other.address} ip protocol tcp", outage), "B"
+    yield "outage", "novacron", "changed_bytes", WRITES << 12, "B"
+
+    case = f"migration of {data_mib} MiB"
+    yield case, "novacron", "migrated_bytes", migrated_bytes(fleet, "sync", host, other), "B"
+    fleet.cli("vm stop sync --force")
+    yield case, "local", "migrated_bytes", migrated_bytes(fleet, "local", *create(fleet, "local", data_mib)[:2]), "B"
+
+
+def main():
+    data_mib, results = int(sys.argv[1]), ROOT / "target/bench/replica.jsonl"
+    results.parent.mkdir(exist_ok=True)
+    with Fleet("bench-replica") as fleet, results.open("w") as file:
+        set_up(fleet, data_mib)
+        rows = []
+        for case, system, metric, value, unit in measure(fleet, data_mib):
+            print(json.dumps({"case": {"name": case}, "system": system, "metric": metric, "value": value, "unit": unit}), file=file, flush=True)
+            rows.append(f"{case:<24}{metric:<16}{system:<10}{value:>16,.0f} {unit}")
+    print("", *rows, sep="\n")
+
+
+main()
