@@ -35,8 +35,7 @@ def set_up(fleet, data_mib):
 
     def join(host):
         fleet.join(host, '[reserve]\ndisk = "0MiB"')
-        wait_for("the pool", lambda: host.name in fleet.cli("pool show fast"))
-        fleet.cli(f"pool format fast --host {host.name} --drive fast")
+        fleet.format_pool("fast", host, "fast")
 
     with ThreadPoolExecutor() as threads:
         list(threads.map(join, hosts))

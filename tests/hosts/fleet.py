@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import time
 
-from machine import OUTSIDE, PACKAGES, TARGET, Machine, run, wait_for
+from machine import OUTSIDE, PACKAGES, TARGET, CommandError, Machine, run, wait_for
 
 GUEST = TARGET / "guest"
 DATA_DISK = 'disks = [{ name = "data", size = "4MiB" }]\n'
@@ -96,6 +96,20 @@ class Fleet:
         token = self.cli(f"token create --role host --label name={host.name}" + (f" --site {site}" if site else ""))
         host.run(f"novacron-agent join {token}; systemctl start novacron-agent")
         assert wait_for("the inventory", lambda: self.json(f"host show {host.name}")["hypervisor"]).endswith("(kvm)")
+
+    def format_pool(self, pool, host, drive):
+        """Makes `pool` from a drive of `host`, as soon as its agent has heard of the pool."""
+
+        def attempt():
+            try:
+                self.cli(f"pool format {pool} --host {host.name} --drive {drive}")
+            except CommandError as error:
+                assert "has no pool" in str(error), error
+                raise
+            return True
+
+        wait_for("the pool", lambda: host.name in self.cli(f"pool show {pool}"))
+        wait_for("the agent to know the pool", attempt)
 
     def import_guest(self):
         cmdline = shlex.quote((GUEST / "cmdline").read_text().strip())

@@ -26,8 +26,7 @@ def fleet(request):
         def set_up(host):
             fleet.join(host, '[reserve]\ndisk = "0MiB"', site="shop")
             host.run("systemctl enable zfs.target" if kind == "zfs" else "true")
-            wait_for("the pool", lambda: host.name in fleet.cli("pool show fast"))
-            fleet.cli(f"pool format fast --host {host.name} --drive fast")
+            fleet.format_pool("fast", host, "fast")
 
         list(threads.map(set_up, hosts))
         yield fleet
