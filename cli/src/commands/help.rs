@@ -23,7 +23,7 @@ const VM: &Headings = &[
     ("Daily work", "create list show start stop restart delete"),
     ("Guest access", "ssh port-forward console vnc exec copy screenshot metrics"),
     ("Configuration", "edit resize disk nic cdrom boot-order rename plan apply user-data"),
-    ("Copies and protection", "snapshot clone export recover protect unprotect"),
+    ("Copies and protection", "snapshot replicate clone export recover protect unprotect"),
     ("Placement", "migrate explain estimate repin resolve-migration"),
     ("Existing VMs", "import adopt"),
     ("Power", "pause resume reset"),
