@@ -18,6 +18,7 @@ mod endpoint;
 pub(crate) mod fault;
 pub(crate) mod hedge_datagram;
 mod recv_buffers;
+mod relay_window;
 mod router;
 mod send_queues;
 mod socket;

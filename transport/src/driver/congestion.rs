@@ -13,13 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use novacron_protocol::Bitrate;
+use novacron_protocol::{Bitrate, ByteCount};
 use novacron_transport_core::acp::{Acp, LossSeverity};
 use parking_lot::{Mutex, MutexGuard};
 use quinn_proto::RttEstimator;
 use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics};
 
+use super::relay_window::RelayWindow;
 use super::throughput::ThroughputMeter;
+use super::tunnel::TunnelMode;
 
 /// Congestion window reported to quinn-proto while sending is allowed. A window above 4 GiB
 /// disables quinn-proto's own pacing.
@@ -30,6 +32,8 @@ const OVERDRAFT_BYTES: u64 = 4 << 10;
 /// Upper bound on the result of [`burst_min`], the smallest batch of packets that is worth a system
 /// call.
 const BURST_TARGET_BYTES: u64 = 48 << 10;
+/// The smallest batch on a relayed path, a quarter of its smallest window.
+const RELAY_BURST_MIN_BYTES: u64 = 8 << 10;
 /// Congestion window reported to quinn-proto to stop it from sending. quinn-proto does not allow
 /// zero.
 const WINDOW_CLOSED: u64 = 1;
@@ -47,6 +51,7 @@ impl ControllerFactory for AcpFactory {
         let state = Mutex::new(CongestionState {
             acp,
             throughput,
+            relay: None,
             delivered_bytes: 0,
             overdraft: 0,
             in_overdraft: false,
@@ -77,6 +82,8 @@ pub(super) struct PathCongestion {
 struct CongestionState {
     acp: Acp,
     throughput: ThroughputMeter,
+    /// Decides what is sent, in place of `acp`, while a member relays the packets.
+    relay: Option<RelayWindow>,
     delivered_bytes: u64,
     /// Bytes of urgent data that may still be sent while congestion control blocks other data.
     overdraft: u64,
@@ -107,6 +114,10 @@ impl CongestionState {
             self.acp.handle_acked(now, sent, bytes);
             self.throughput.handle_acked(now, bytes, in_flight);
         }
+        if let Some(relay) = &mut self.relay {
+            newest.inspect(|&(bytes, sent)| relay.handle_acked(now, sent, ByteCount(bytes)));
+            relay.set_in_flight(ByteCount(in_flight));
+        }
         self.acp.handle_acks_end(now, in_flight, clock);
     }
 }
@@ -134,7 +145,11 @@ impl PathCongestion {
         // arrive.
         let waits = budget < burst_min(&state.acp)
             && state.acp.window_available_bytes() < state.acp.cwnd_bytes();
-        let budget = if waits { 0 } else { budget };
+        let budget = match state.relay.as_ref().map(|it| it.available().0) {
+            Some(available) if available >= RELAY_BURST_MIN_BYTES => available,
+            None if !waits => budget,
+            _ => 0,
+        };
         state.in_overdraft = false;
         if budget > 0 {
             state.overdraft = OVERDRAFT_BYTES;
@@ -143,9 +158,11 @@ impl PathCongestion {
         budget
     }
 
-    /// Sets whether to bypass our congestion controller and let the TCP tunnel limit the send rate.
-    pub(super) fn set_tcp_paced(&self, enabled: bool) {
-        self.tcp_paced.store(enabled, Ordering::Relaxed);
+    /// Selects what limits the send rate, by the kind of tunnel that the packets take.
+    pub(super) fn set_tunnel(&self, mode: Option<TunnelMode>) {
+        self.tcp_paced.store(mode == Some(TunnelMode::Plain), Ordering::Relaxed);
+        let relay = &mut self.state.lock().relay;
+        *relay = (mode == Some(TunnelMode::Relay)).then(|| relay.take().unwrap_or_default());
     }
 
     pub(super) fn is_tcp_paced(&self) -> bool {
@@ -176,6 +193,7 @@ impl PathCongestion {
     pub(super) fn sent(&self, now: Instant, bytes: u64) {
         let mut state = self.lock();
         state.acp.handle_sent(self.since(now), bytes);
+        state.relay.iter_mut().for_each(|it| it.handle_sent(ByteCount(bytes)));
         if state.in_overdraft {
             state.overdraft = state.overdraft.saturating_sub(bytes);
         }
@@ -188,7 +206,8 @@ impl PathCongestion {
 
     /// Returns the time at which the pacer next allows sending.
     pub(super) fn timeout(&self) -> Option<Instant> {
-        let at = if self.is_tcp_paced() { None } else { self.lock().acp.poll_timeout() };
+        let state = self.lock();
+        let at = state.acp.poll_timeout().filter(|_| !self.is_tcp_paced() && state.relay.is_none());
         at.map(|at| self.epoch + at)
     }
 
@@ -201,6 +220,7 @@ impl PathCongestion {
         let delivered_bytes = old.delivered_bytes();
         let mut state = self.lock();
         state.delivered_bytes = delivered_bytes;
+        state.relay = None;
         state.acp.handle_path_changed(self.since(now));
     }
 
@@ -265,7 +285,9 @@ impl Controller for AcpController {
         let persistence =
             if persistent { LossSeverity::Persistent } else { LossSeverity::Transient };
         let (now, sent) = (self.path.since(now), self.path.since(sent));
-        self.path.lock().acp.handle_lost(now, sent, lost, persistence);
+        let mut state = self.path.lock();
+        state.acp.handle_lost(now, sent, lost, persistence);
+        state.relay.iter_mut().for_each(|it| it.handle_lost(ByteCount(lost)));
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {

@@ -29,7 +29,7 @@ use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
 use super::fault::{self, FaultInjector};
 use super::router::{PacketRouter, PacketSink as _, may_tunnel};
 use super::socket::{OffloadSocket, RecvBatch};
-use super::tunnel::TunnelPipe;
+use super::tunnel::{TunnelMode, TunnelPipe};
 use super::tunnel_connector::{DialPurpose, IndirectRoute, TunnelConnector};
 use crate::notify::wait_for;
 use crate::uplinks::{ECHO_REPLY, ECHO_REQUEST};
@@ -496,8 +496,8 @@ impl ConnectionOwner for EndpointShared {
         // If the peer sends its QUIC handshake through a TCP tunnel, UDP is probably blocked.
         // Tunnels without TLS are the exception: a peer opens those to save CPU time, and only
         // after UDP has worked.
-        let udp_may_be_blocked =
-            packets.iter().any(|it| is_handshake_packet(it)) && !self.router.is_fast_path(addr);
+        let udp_may_be_blocked = packets.iter().any(|it| is_handshake_packet(it))
+            && self.router.tunnel_mode(addr) != Some(TunnelMode::Plain);
         let mut state = self.lock();
         let route = |packet| {
             let from = PacketOrigin { addr, to: None, ecn: None };

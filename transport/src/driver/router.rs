@@ -18,7 +18,7 @@ use quinn_proto::{Side, Transmit};
 
 use super::fault::{FaultInjector, RemoteAddress};
 use super::socket::OffloadSocket;
-use super::tunnel::Tunnel;
+use super::tunnel::{Tunnel, TunnelMode};
 use crate::uplinks::UplinkLease;
 
 /// The destination of a connection's outgoing packets.
@@ -26,9 +26,8 @@ pub(super) trait PacketSink {
     /// Returns how many packets of `mtu` bytes fit in one UDP send.
     fn segments_max(&self, mtu: u16) -> usize;
 
-    /// Returns whether packets to `destination` go through a plain TCP tunnel (the fast path).
-    /// TCP's congestion control then replaces ours.
-    fn is_fast_path(&self, destination: SocketAddr) -> bool;
+    /// Returns the kind of tunnel that packets to `destination` go through, if any.
+    fn tunnel_mode(&self, destination: SocketAddr) -> Option<TunnelMode>;
 
     /// Sends through the destination's tunnel, or else over UDP. May return `WouldBlock`.
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()>;
@@ -67,8 +66,8 @@ impl PacketSink for RoutedSink<'_> {
         self.udp.segments_max(mtu)
     }
 
-    fn is_fast_path(&self, destination: SocketAddr) -> bool {
-        self.router.is_fast_path(destination)
+    fn tunnel_mode(&self, destination: SocketAddr) -> Option<TunnelMode> {
+        self.router.tunnel_mode(destination)
     }
 
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
@@ -104,8 +103,8 @@ impl PacketRouter {
         RoutedSink { router: self, udp: egress.map_or(&self.udp, |egress| &egress.udp) }
     }
 
-    pub(super) fn is_fast_path(&self, destination: SocketAddr) -> bool {
-        self.tunnel(destination).is_some_and(|tunnel| tunnel.is_fast_path())
+    pub(super) fn tunnel_mode(&self, destination: SocketAddr) -> Option<TunnelMode> {
+        self.tunnel(destination).map(|tunnel| tunnel.mode())
     }
 
     fn send_now(&self, udp: &OffloadSocket, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {

@@ -136,12 +136,8 @@ impl Tunnel {
         self.peer
     }
 
-    pub(super) fn is_relay(&self) -> bool {
-        self.mode == TunnelMode::Relay
-    }
-
-    pub(super) fn is_fast_path(&self) -> bool {
-        self.mode == TunnelMode::Plain
+    pub(super) const fn mode(&self) -> TunnelMode {
+        self.mode
     }
 
     /// Returns how many packets of `mtu` bytes to pass to one [`Self::try_send`].

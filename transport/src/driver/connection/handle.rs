@@ -18,6 +18,7 @@ use tokio::runtime;
 
 use super::{ConnectionNotifiers, ConnectionOwner, ConnectionShared, ConnectionState, DriverTask};
 use crate::driver::router::may_tunnel;
+use crate::driver::tunnel::TunnelMode;
 use crate::driver::tunnel_connector::TunnelConnector;
 use crate::notify::wait_for;
 use crate::stats::SessionStats;
@@ -132,7 +133,7 @@ impl QuicConnection {
 
     pub(crate) fn is_relayed(&self) -> bool {
         let remote = self.shared().lock().quic.remote_address();
-        self.shared().endpoint.router().tunnel(remote).is_some_and(|tunnel| tunnel.is_relay())
+        self.shared().endpoint.router().tunnel_mode(remote) == Some(TunnelMode::Relay)
     }
 
     pub(crate) fn side(&self) -> Side {

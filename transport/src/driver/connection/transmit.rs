@@ -145,7 +145,7 @@ impl ConnectionState {
         let remote = self.quic.remote_address();
         self.blocked_transmit.take_if(|blocked| blocked.destination != remote);
         let side = self.quic.side();
-        self.path.set_tcp_paced(may_tunnel(side, remote) && sink.is_fast_path(remote));
+        self.path.set_tunnel(sink.tunnel_mode(remote).filter(|_| may_tunnel(side, remote)));
         for _ in 0..bursts_max {
             // Send only one packet to test whether UDP works again, because the packet is likely to
             // be lost.

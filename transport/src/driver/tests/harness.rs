@@ -397,8 +397,8 @@ impl PacketSink for SimSocket<'_> {
         SEGMENTS_MAX
     }
 
-    fn is_fast_path(&self, _: SocketAddr) -> bool {
-        false
+    fn tunnel_mode(&self, _: SocketAddr) -> Option<TunnelMode> {
+        None
     }
 
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
