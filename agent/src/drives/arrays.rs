@@ -69,6 +69,19 @@ fn parse_status(text: &str) -> HostDrives {
                 let (level, state) = (Some(level.to_owned()), running_state(is_degraded, action));
                 found.arrays.push(RaidArray { name: name.to_owned(), level, state });
             }
+            [_, _, "multipath", ref fields @ ..] => {
+                // The state of a path follows its device number.
+                let paths = Vec::from_iter(fields.windows(2).filter(|it| it[0].contains(':')));
+                let state = match paths.iter().filter(|it| it[1] == "A").count() {
+                    0 => ArrayState::Failed,
+                    working => running_state(working < paths.len(), ""),
+                };
+                found.arrays.push(RaidArray {
+                    name: name.to_owned(),
+                    level: Some("multipath".to_owned()),
+                    state,
+                });
+            }
             _ => {}
         }
     }
@@ -124,6 +137,18 @@ mod tests {
             let arrays = parse_status(&format!("vg-r: 0 16384 raid raid1 2 {fields} 0 0 -")).arrays;
             assert_eq!(arrays[0].state, state, "{fields}");
         }
+    }
+
+    #[test]
+    fn multipath_device_is_degraded_once_a_path_has_failed() {
+        let state = |[a, b]: [&str; 2]| {
+            let line = format!(
+                "36001: 0 524288 multipath 2 0 0 0 2 1 A 0 1 2 8:16 {a} 0 0 1 E 0 1 2 8:0 {b} 1 0 1"
+            );
+            parse_status(&line).arrays[0].state
+        };
+        let states = [["A", "A"], ["A", "F"], ["F", "F"]].map(state);
+        assert_eq!(states, [ArrayState::Healthy, ArrayState::Degraded, ArrayState::Failed]);
     }
 
     #[test]
