@@ -1,10 +1,12 @@
-//! The [`StorageBackend`] trait, and its implementations for directories, LVM, ZFS and Ceph RBD.
+//! The [`StorageBackend`] trait, and its implementations for directories, LVM, ZFS, Ceph RBD and SANs.
 //!
 //! A pool holds disks and small records. Both are named by a [`PoolKey`].
 
 pub mod directory;
+mod helper;
 mod lock_test;
 pub mod rbd;
+pub mod san;
 pub mod thin;
 
 use std::fmt;
@@ -12,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use novacron_protocol::backup::catalog::ROOT_DISK;
+use novacron_protocol::storage::drive::FormatDrives;
 use novacron_protocol::storage::image::ImageFile;
 use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolBackend, PoolSpace};
 use novacron_protocol::{ByteCount, Name, ObjectId};
@@ -22,7 +25,7 @@ use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, StorageResult, tuning};
 
 /// Name of a disk or record in a pool.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct PoolKey {
     /// A VM id or a word such as `volumes`. Only a local pool has nested folders.
     pub folder: String,
@@ -48,20 +51,32 @@ pub(crate) fn open(
         PoolBackend::LvmThin { .. } | PoolBackend::Zfs { .. } => {
             Arc::new(thin::ThinBackend::new(&pool.backend)?)
         }
+        PoolBackend::Iscsi { .. }
+        | PoolBackend::NvmeTcp { .. }
+        | PoolBackend::SharedDevice { .. } => Arc::new(san::SanBackend::new(pool)),
     })
+}
+
+/// Does the privileged work of the backends, for the requests on the standard input.
+///
+/// # Errors
+/// If a request is malformed. It is no error if the agent has stopped meanwhile.
+pub fn serve_requests() -> serde_json::Result<()> {
+    helper::serve::<thin::service::PoolRequest, san::SanRequest>()
 }
 
 /// Returns the disk that a domain's `source` names, if it belongs to a backend.
 pub(crate) fn locate(source: &NativeSource<'_>) -> Option<DiskLocation> {
     match source {
-        NativeSource::Device(path) => thin::locate(path),
+        NativeSource::Device(path) => san::locate(path).or_else(|| thin::locate(path)),
         NativeSource::Network(source) => rbd::locate(source),
     }
 }
 
-/// Deletes the keys that this host holds for a pool that it no longer uses.
+/// Deletes the keys and devices that this host holds for a pool that it no longer uses.
 pub(crate) fn forget(pool: ObjectId) {
     rbd::forget(pool);
+    san::forget(pool);
 }
 
 /// An image file and its path in this host's image cache.
@@ -82,7 +97,8 @@ impl PoolDisk {
     /// Fails if the pool has no room for a copy of `from`. A full pool would stall other guests.
     pub(crate) fn check_room_for(&self, from: &Self) -> StorageResult<()> {
         // A live copy to a block device also writes the holes.
-        let needed = match from.location().file().filter(|_| self.location().device().is_none()) {
+        let needed = match from.location().file().filter(|_| self.location().raw_device().is_none())
+        {
             Some(path) => ByteCount(crate::disk::qemu_img::copy_bytes(path)),
             None => from.size()?.unwrap_or_default(),
         };
@@ -167,9 +183,17 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Checks a local pool that has no directory, and marks it as that of `host` on first use. Completes
-    /// interrupted changes, and makes the disks accessible. It precedes all other calls, and is
-    /// repeated regularly.
+    /// Makes the storage of a pool from the drives that `request` names. Fails if the storage exists, or a
+    /// drive is in use or has data whose loss is not confirmed.
+    fn format(&self, _host: ObjectId, _request: &FormatDrives) -> StorageResult<()> {
+        Err(crate::disk::StorageError::Refused(
+            "this type of pool is not made of drives".to_owned(),
+        ))
+    }
+
+    /// Checks a pool that has no directory, and marks a local one as that of `host` on first use.
+    /// Completes interrupted changes, and makes the disks accessible. It precedes the calls below, and
+    /// is repeated regularly.
     fn activate(&self, _host: ObjectId) -> StorageResult<PoolOwner> {
         Ok(PoolOwner::ThisHost)
     }

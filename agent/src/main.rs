@@ -168,7 +168,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
         Command::ReadGuestFiles => Ok(novacron_guest_files::run_worker()?),
         Command::CheckDrives => Ok(novacron_agent::drives::serve()?),
-        Command::ManagePools => Ok(novacron_agent::backend::thin::service::serve()?),
+        Command::ManagePools => Ok(novacron_agent::backend::serve_requests()?),
         Command::Config(ConfigCommand::Check { config }) => {
             config.load()?;
             println!("{} is valid", config.path.display());

@@ -98,7 +98,7 @@ systemd-tmpfiles --create novacron-controlplane.conf || :
 /usr/lib/systemd/system/novacron-network.service
 /usr/lib/systemd/system/novacron-pools.socket
 /usr/lib/systemd/system/novacron-pools@.service
-/usr/lib/udev/rules.d/57-novacron.rules
+/usr/lib/udev/rules.d/*-novacron.rules
 /usr/lib/novacron/drbd-handler
 /usr/lib/sysctl.d/10-novacron-agent.conf
 /usr/lib/tmpfiles.d/novacron-agent.conf

@@ -206,9 +206,13 @@ crate::bounds! {
 
     PoolSettings { projects: between(0, 256), overcommit_percent: between(1, 10_000) } parsed {
         cache: Bound { except: Some("unsafe"), ..syntax::ANY },
-        key: between(1, 128).pattern("[A-Za-z0-9+/=]+"),
+        key: between(1, 128).pattern("[!\"$-~]+"),
     } nested [backend];
-    PoolBackend { monitors in Rbd: between(1, 7).format("host-port") } parsed {
+    PoolBackend {
+        monitors in Rbd: between(1, 7).format("host-port"),
+        portals in Iscsi: between(1, 4),
+        portals in NvmeTcp: between(1, 4)
+    } parsed {
         path in LocalDirectory: between(1, 256).pattern(syntax::POOL_PATH),
         dataset in Zfs: between(1, 128).pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,62})*"),
     };

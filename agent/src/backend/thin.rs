@@ -10,7 +10,7 @@ mod lvm;
 mod mapper;
 mod naming;
 mod pool;
-pub mod service;
+pub(super) mod service;
 mod sync_disk;
 mod zfs;
 
@@ -138,6 +138,10 @@ impl StorageBackend for ThinBackend {
 
     fn activate(&self, host: ObjectId) -> StorageResult<PoolOwner> {
         self.pool.activate(host)
+    }
+
+    fn format(&self, _host: ObjectId, request: &FormatDrives) -> StorageResult<()> {
+        service::PoolService::default().format(self.pool.location(), request)
     }
 
     fn space(&self) -> StorageResult<PoolSpace> {
@@ -300,14 +304,6 @@ impl StorageBackend for ThinBackend {
                 .map_err(failed(draft.path()))
         })
     }
-}
-
-/// Makes the storage of `location` from the drives that `request` names.
-///
-/// # Errors
-/// If the storage exists, a drive is in use or has data whose loss is not confirmed, or a step fails.
-pub(crate) fn format(location: &PoolBackend, request: &FormatDrives) -> StorageResult<()> {
-    service::PoolService::default().format(location, request)
 }
 
 /// Returns the disk whose device is `path`, if that is a guest's device for one of NovaCron's volumes.

@@ -42,6 +42,11 @@ impl DiskLocation {
         }
     }
 
+    /// Like [`Self::device`], if the guest sees the device's bytes as they are. Such a disk is local.
+    pub(crate) fn raw_device(&self) -> Option<&Path> {
+        self.device().filter(|_| self.resolve().1 == DiskFormat::Raw)
+    }
+
     /// Returns a name that also tells apart disks in storage systems with equal names.
     pub(crate) fn unique_name(&self) -> String {
         self.native()
@@ -58,8 +63,10 @@ impl DiskLocation {
 
     /// Follows the link to an adopted disk. Returns what QEMU opens, and its format.
     pub fn resolve(&self) -> (Self, DiskFormat) {
-        let Self::File(path) = self else { return (self.clone(), DiskFormat::Raw) };
-        let (file, format) = link::resolve(path);
+        let (file, format) = match self {
+            Self::File(path) => link::resolve(path),
+            Self::Native(disk) => return (self.clone(), disk.format()),
+        };
         (Self::File(file), format)
     }
 

@@ -8,20 +8,27 @@ use std::path::Path;
 use novacron_protocol::{ByteCount, ObjectId, VmId};
 
 use super::StorageResult;
+use super::link::DiskFormat;
 
 /// Directory for keys and fencing records, which must not outlast a reboot. Guests that release 0.2.0
 /// started have their records there.
 pub(crate) const RUNTIME_DIR: &str = "/run/novacron/ceph";
 
-/// A raw disk in a backend's own format. It need not exist. `Display` gives its name for users.
+/// A disk in a backend's own storage. It need not exist. `Display` gives its name for users.
 ///
 /// The methods that return a result block, and fail as those of a
 /// [backend](crate::backend::StorageBackend) do.
 pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
-    /// The id of the storage pool, and the disk's name in it. A block device has a nil id and its path.
+    /// The id of the storage pool, and the disk's name in it. A local block device has a nil id and its path.
     fn identity(&self) -> (ObjectId, &str);
 
-    /// Returns the file name with which QEMU's tools open the disk.
+    /// Returns the format in which QEMU reads the disk. While a guest has a qcow2 disk open, only its
+    /// QEMU changes the size and the snapshots.
+    fn format(&self) -> DiskFormat {
+        DiskFormat::Raw
+    }
+
+    /// Returns the file name with which QEMU's tools open the disk. It may block to make that name valid.
     fn qemu_name(&self) -> String;
 
     /// Describes the disk to libvirt.
@@ -47,13 +54,23 @@ pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
         Ok(())
     }
 
-    /// Takes a snapshot. A block device may be open.
+    /// Sets aside the space for a snapshot that QEMU is about to take.
+    fn reserve_snapshot(&self) -> StorageResult<()> {
+        Ok(())
+    }
+
+    /// Adds space if the disk has used up its own. QEMU has reported that there is none left.
+    fn make_room(&self) -> StorageResult<()> {
+        Ok(())
+    }
+
+    /// Takes a snapshot. A raw block device may be open.
     fn add_snapshot(&self, name: &str) -> StorageResult<()>;
 
     /// Restores the content and size of a snapshot. No guest may have the disk open.
     fn revert(&self, name: &str) -> StorageResult<()>;
 
-    /// Deletes a snapshot, also while a guest has the disk open. Idempotent.
+    /// Deletes a snapshot, also while a guest has a raw disk open. Idempotent.
     fn remove_snapshot(&self, name: &str) -> StorageResult<()>;
 
     /// Takes a step of fencing for `disks`, the names of all disks of `vm` in this disk's pool. Fails if
@@ -78,10 +95,15 @@ pub enum NativeSource<'a> {
 }
 
 /// The steps by which a host becomes the only writer of a VM's disks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum FenceStep {
     /// Cuts off the writers of earlier epochs. It precedes opening the disks, which need not exist.
     Claim,
+    /// The same for a guest that is about to boot. It also fails while another host has the disks open.
+    Start,
+    /// Takes the place of `Claim` on a migration's destination, which must not cut off the source. The
+    /// epoch may have risen since that started the guest.
+    Share,
     /// Records who has the disks open, so that the next host can cut them off. The guest may run only
     /// after this step.
     RecordWriters,

@@ -75,8 +75,11 @@ pub(crate) fn fill(
 ) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     // Without a cache, every write error reaches the exit status.
-    command.args(["convert", "-n", "--target-is-zero", "-W", "-t", "none", "-O", "raw"]);
-    convert(command.args(["-f", format]).arg(from).arg(to.qemu_name()), observer)
+    command.args(["convert", "-n", "--target-is-zero", "-W", "-t", "none"]);
+    convert(
+        command.args(["-O", to.format().as_str(), "-f", format]).arg(from).arg(to.qemu_name()),
+        observer,
+    )
 }
 
 /// Whether a guest has the disk at `path` open. An unreadable disk is assumed to be open.

@@ -12,9 +12,26 @@ use super::{run, writers};
 /// Returns the path and size of each drive of `request`. Erases none unless all can be used.
 pub(crate) fn make_empty(request: &FormatDrives) -> io::Result<Vec<(String, ByteCount)>> {
     let all = listing::list()?;
-    let chosen = choose(&all, &request.drives)?;
+    empty(&choose(&all, &request.drives)?, request, &|| Ok(()))
+}
+
+/// Like [`make_empty`], for one device that need not be a whole drive, such as a multipath device.
+/// `prepare` runs between the checks and the first change.
+pub(crate) fn make_device_empty(
+    drive: Drive,
+    request: &FormatDrives,
+    prepare: &dyn Fn() -> io::Result<()>,
+) -> io::Result<()> {
+    empty(&[&ListedDrive { drive, partitions: Vec::new() }], request, prepare).map(drop)
+}
+
+fn empty(
+    chosen: &[&ListedDrive],
+    request: &FormatDrives,
+    prepare: &dyn Fn() -> io::Result<()>,
+) -> io::Result<Vec<(String, ByteCount)>> {
     let mut used = Vec::new();
-    for ListedDrive { drive, partitions } in &chosen {
+    for ListedDrive { drive, partitions } in chosen {
         let paths =
             Vec::from_iter(partitions.iter().chain([&drive.name]).map(|it| format!("/dev/{it}")));
         // The drive of a stopped guest is not open, and may have no signature that is known here.
@@ -31,6 +48,7 @@ pub(crate) fn make_empty(request: &FormatDrives) -> io::Result<Vec<(String, Byte
             used.extend(paths);
         }
     }
+    prepare()?;
     for path in &used {
         eprintln!("erasing the signatures on {path} for pool {}", request.pool);
         novacron_process::stdout(run("wipefs", &["--all", "--quiet", path])?)?;

@@ -2,8 +2,9 @@
 //!
 //! QEMU does not open a device exclusively, and takes its locks in a private `/dev`.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags};
@@ -23,20 +24,23 @@ pub(crate) fn is_claimed(device: &Path) -> bool {
 /// Returns `false` if `device` does not exist. Needs the privilege to inspect all processes.
 pub(crate) fn is_open(device: &Path) -> io::Result<bool> {
     let Some(device) = files::optional(fs::metadata(device))? else { return Ok(false) };
-    let is_writer = |link: &Path| {
+    Ok(open_devices()?.contains(&device.rdev()))
+}
+
+/// Returns the number of each block device that is open for writing. Needs the same privilege.
+pub(crate) fn open_devices() -> io::Result<BTreeSet<u64>> {
+    let written = |link: PathBuf| {
         // Other files may be on a file system that hangs.
-        fs::read_link(link).is_ok_and(|target| target.starts_with("/dev"))
-            && link.symlink_metadata().is_ok_and(|it| it.mode() & WRITABLE != 0)
-            && link
-                .metadata()
-                .is_ok_and(|it| it.file_type().is_block_device() && it.rdev() == device.rdev())
+        let is_written = fs::read_link(&link).is_ok_and(|target| target.starts_with("/dev"))
+            && link.symlink_metadata().is_ok_and(|it| it.mode() & WRITABLE != 0);
+        let file = is_written.then(|| link.metadata().ok())??;
+        file.file_type().is_block_device().then(|| file.rdev())
     };
+    let mut devices = BTreeSet::new();
     for process in fs::read_dir("/proc")? {
         // An entry may be no process, or one that has just ended.
-        let mut links = fs::read_dir(process?.path().join("fd")).into_iter().flatten().flatten();
-        if links.any(|link| is_writer(&link.path())) {
-            return Ok(true);
-        }
+        let links = fs::read_dir(process?.path().join("fd")).into_iter().flatten().flatten();
+        devices.extend(links.filter_map(|link| written(link.path())));
     }
-    Ok(false)
+    Ok(devices)
 }

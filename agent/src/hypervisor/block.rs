@@ -22,6 +22,9 @@ pub trait BlockDriver {
     /// Refuses if a later epoch has claimed the VM. Idempotent, and part of defining a domain.
     fn claim_disks(&self, vm: VmId, epoch: u64, disks: &[DiskLocation]) -> HypervisorResult<()>;
 
+    /// Like [`Self::claim_disks`] for an incoming migration. It fences no host.
+    fn share_disks(&self, vm: VmId, epoch: u64, disks: &[DiskLocation]) -> HypervisorResult<()>;
+
     /// Records QEMU's connections to native disks, so that the VM's next host can fence them. Must
     /// succeed before the guest uses a newly opened disk. Part of starting a domain.
     fn record_writers(&self, vm: VmId) -> HypervisorResult<()>;

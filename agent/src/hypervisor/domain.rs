@@ -16,6 +16,7 @@ use novacron_protocol::{ByteCount, Generation, LocalName, Name, VcpuCount, VmId}
 
 use crate::disk::DiskLocation;
 use crate::disk::link::DiskFormat;
+use crate::disk::native::NativeDisk;
 use crate::hypervisor::binding::HostBinding;
 
 /// Input for rendering a domain's XML.
@@ -225,7 +226,7 @@ impl DomainDisk {
     pub fn writable(location: DiskLocation) -> Self {
         Self {
             kind: DiskKind::Writable,
-            format: location.native().map_or(DiskFormat::Qcow2, |_| DiskFormat::Raw),
+            format: location.native().map_or(DiskFormat::Qcow2, NativeDisk::format),
             location,
             is_linked: false,
             is_shared: false,

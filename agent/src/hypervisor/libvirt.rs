@@ -59,6 +59,7 @@ use super::{
     Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorResult,
     unsupported,
 };
+use crate::disk::native::FenceStep;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, ExportPlan};
 use crate::disk::{DiskLocation, StorageError, link};
 use crate::encryption;
@@ -400,7 +401,7 @@ impl Hypervisor for Libvirt {
             (_, Enum::Known(DomainStateReason::Paused(why)))
                 if why.is(DomainPausedReason::IOError) =>
             {
-                connection.resume(vm)
+                connection.make_room(vm).and(connection.resume(vm))
             }
             _ => Ok(()),
         })
@@ -530,6 +531,10 @@ impl BlockDriver for Libvirt {
 
     fn claim_disks(&self, vm: VmId, epoch: u64, disks: &[DiskLocation]) -> HypervisorResult<()> {
         self.call(|connection| connection.claim_disks(vm, epoch, disks))
+    }
+
+    fn share_disks(&self, vm: VmId, epoch: u64, disks: &[DiskLocation]) -> HypervisorResult<()> {
+        self.call(|connection| connection.open_access(FenceStep::Share, vm, epoch, disks))
     }
 
     fn record_writers(&self, vm: VmId) -> HypervisorResult<()> {

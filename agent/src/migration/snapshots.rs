@@ -149,7 +149,7 @@ impl OutgoingSnapshots {
         if self.mentions("snapshot='external'") {
             return Err(io::Error::other("the VM has external snapshots; delete them with virsh"));
         }
-        let mut devices = self.route.disks.iter().filter_map(|disk| disk.location.device());
+        let mut devices = self.route.disks.iter().filter_map(|disk| disk.location.raw_device());
         if devices.any(|device| self.mentions(&device.to_string_lossy())) {
             return Err(io::Error::other(
                 "snapshots in an LVM or ZFS pool cannot migrate; delete them first",

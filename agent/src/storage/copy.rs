@@ -129,7 +129,10 @@ impl DiskCopier {
     pub(crate) fn claim_disks(&self, vm: &DesiredVm) -> HypervisorResult<()> {
         let disks: Vec<_> = self.vms.disks(vm)?.iter().map(PoolDisk::location).collect();
         // A hypervisor without this interface opens no disks.
-        self.hypervisor.block().map_or(Ok(()), |driver| driver.claim_disks(vm.id, vm.epoch, &disks))
+        self.hypervisor.block().map_or(Ok(()), |driver| match vm.migration_role {
+            MigrationRole::Destination { .. } => driver.share_disks(vm.id, vm.epoch, &disks),
+            _ => driver.claim_disks(vm.id, vm.epoch, &disks),
+        })
     }
 
     /// Claims the VM's shared disks. If it has failed over to this host, also fetches its firmware

@@ -77,7 +77,11 @@ impl HostPool {
                 .inspect(|()| _ = encryption::unlock(dir))
                 .map(|()| None),
             None if !backend.is_shared() => local.activate(&self.desired, &*backend).map(|()| None),
-            _ => identity::verify_shared(&self.desired, &*backend).map(Some),
+            None => {
+                local.activate(&self.desired, &*backend)?;
+                identity::verify_shared(&self.desired, &*backend).map(Some)
+            }
+            Some(_) => identity::verify_shared(&self.desired, &*backend).map(Some),
         }
     }
 }
@@ -171,6 +175,11 @@ impl StoragePools {
         pool.is_some_and(|name| self.get(name).is_ok_and(|it| it.desired.backend.is_shared()))
     }
 
+    /// Whether `pool` is on a shared block device. Does no I/O.
+    pub(crate) fn is_san(&self, pool: Option<&Name>) -> bool {
+        pool.is_some_and(|name| self.get(name).is_ok_and(|it| it.desired.backend.is_san()))
+    }
+
     /// Whether the backend of `pool` has `feature`. True for an unknown pool. Does no I/O.
     pub(crate) fn supports(&self, pool: &Name, feature: PoolFeature) -> bool {
         self.get(pool).map_or(true, |it| it.desired.backend.supports(feature))
@@ -220,7 +229,15 @@ impl StoragePools {
 
     /// Makes the storage of a pool from drives.
     pub(crate) fn format(&self, request: &FormatDrives) -> StorageResult<()> {
-        backend::thin::format(&self.get(&request.pool)?.desired.backend, request)
+        let pool = self.get(&request.pool)?;
+        if pool.desired.token.is_some() {
+            return Err(StorageError::Refused(format!(
+                "pool {} has its storage already",
+                request.pool
+            )));
+        }
+        let host = self.local.token().map_err(|it| StorageError::Refused(it.to_string()))?;
+        pool.backend.clone()?.format(host, request)
     }
 
     /// Returns the cache mode that `pool` sets for its disks. Does no I/O.

@@ -23,7 +23,7 @@ const FULL_PERCENT: u64 = 95;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostDrives {
     pub drives: Vec<Drive>,
-    /// The software RAID arrays of md and LVM, and the pools of ZFS.
+    /// The software RAID arrays of md and LVM, the pools of ZFS, and the multipath devices.
     pub arrays: Vec<RaidArray>,
     /// The active thin pools of LVM, and the pools of ZFS.
     pub thin_pools: Vec<ThinPool>,
@@ -144,7 +144,8 @@ impl ThinPoolState {
 #[serde(deny_unknown_fields)]
 pub struct FormatDrives {
     pub pool: Name,
-    /// The name or serial number of each drive.
+    /// The name or serial number of each drive. A SAN pool needs none.
+    #[serde(default)]
     pub drives: Vec<String>,
     /// The default is `none` for one drive, `mirror` for an even number, and otherwise `parity`.
     #[serde(default)]
@@ -231,9 +232,16 @@ impl HostDrives {
             let detail = smart.detail.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
             Some((fault, format!("drive {name}{serial} {state}{detail}")))
         });
-        let arrays = self.arrays.iter().filter_map(|RaidArray { name, state, .. }| {
+        let arrays = self.arrays.iter().filter_map(|RaidArray { name, state, level }| {
             let state = match state {
                 ArrayState::Healthy => return None,
+                _ if level.as_deref() == Some("multipath") => {
+                    let lost = if *state == ArrayState::Failed { "all paths" } else { "a path" };
+                    return Some((
+                        DriveFault::ArrayDegraded,
+                        format!("LUN {name} has lost {lost}"),
+                    ));
+                }
                 ArrayState::Degraded => "is degraded",
                 ArrayState::Rebuilding => "is degraded and rebuilding",
                 ArrayState::Failed => "has too few drives to run",

@@ -5,7 +5,7 @@
 //! not grow with the fleet. Guests do not depend on the manager.
 
 use std::fmt;
-use std::net::Ipv6Addr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,42 @@ pub enum PoolBackend {
         /// Such as `tank/vms`.
         dataset: String,
     },
+    /// Shared LVM on an iSCSI LUN, which the hosts log in to.
+    Iscsi {
+        /// One address of the target for each path, as `IP` or `IP:PORT`. With a port, IPv6 is in brackets.
+        portals: Vec<String>,
+        /// The target's name, such as `iqn.2001-04.com.example:vms`.
+        target: String,
+        lun: u16,
+        /// The CHAP user, whose password is the pool's key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        user: Option<LocalName>,
+    },
+    /// Shared LVM on an NVMe/TCP namespace, which the hosts connect to.
+    NvmeTcp {
+        /// One address of the subsystem for each path, as `IP` or `IP:PORT`. With a port, IPv6 is in brackets.
+        portals: Vec<String>,
+        /// The subsystem's name, such as `nqn.2014-08.com.example:vms`.
+        subsystem: String,
+        namespace: u32,
+    },
+    /// Shared LVM on a SCSI or NVMe device that all hosts already see, such as a Fibre Channel LUN.
+    SharedDevice {
+        /// A link in `/dev/disk/by-id` that leads to the same device on every host.
+        device: String,
+    },
 }
+
+/// Ends the problem that the manager of a SAN pool reports until the device is formatted.
+pub const UNFORMATTED: &str = "the device holds no pool; see `novacron pool format`";
+/// The port of an iSCSI portal that names none (RFC 7143, section 12).
+const ISCSI_PORT: u16 = 3260;
+/// The same for NVMe/TCP, as assigned by IANA.
+const NVME_PORT: u16 = 4420;
+/// The limit on the name of an iSCSI target or an NVMe subsystem, in both specifications.
+const TARGET_LEN_MAX: usize = 223;
+/// The signs that a CHAP password may have. In open-iscsi's files, `#` begins a comment.
+const CHAP_SIGNS: &str = r#"!"$%&'()*+,-./:;<=>?@[\]^_`{|}~"#;
 
 /// Something that only some backends can do. `Display` describes it for users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumIter)]
@@ -82,7 +117,10 @@ impl PoolBackend {
                 feature,
                 F::Sharing | F::MemorySnapshots | F::MigratingSnapshots | F::PersistentBitmaps
             ),
-            Self::Rbd { .. } => matches!(feature, F::Sharing | F::MigratingSnapshots),
+            Self::Rbd { .. }
+            | Self::Iscsi { .. }
+            | Self::NvmeTcp { .. }
+            | Self::SharedDevice { .. } => matches!(feature, F::Sharing | F::MigratingSnapshots),
             Self::LvmThin { .. } | Self::Zfs { .. } => {
                 matches!(feature, F::SyncReplicas | F::InstantClones)
             }
@@ -99,14 +137,34 @@ impl PoolBackend {
         matches!(self, Self::LvmThin { .. } | Self::Zfs { .. })
     }
 
+    /// Whether the pool is a volume group on one shared block device.
+    pub const fn is_san(&self) -> bool {
+        matches!(self, Self::Iscsi { .. } | Self::NvmeTcp { .. } | Self::SharedDevice { .. })
+    }
+
+    /// Returns the addresses that hosts connect to for a SAN pool, or `None` if one is invalid.
+    pub fn portals(&self) -> Option<Vec<SocketAddr>> {
+        let (portals, port) = match self {
+            Self::Iscsi { portals, .. } => (&portals[..], ISCSI_PORT),
+            Self::NvmeTcp { portals, .. } => (&portals[..], NVME_PORT),
+            _ => return Some(Vec::new()),
+        };
+        let parse = |text: &String| {
+            let address =
+                text.parse().or_else(|_| text.parse().map(|it| SocketAddr::new(it, port)));
+            address.ok().filter(|it| it.port() != 0 && is_plain(text, 48, ".:[]"))
+        };
+        portals.iter().map(parse).collect()
+    }
+
     /// Whether the storage itself cuts off a previous host. Otherwise only file locks do.
     pub const fn fences_writers(&self) -> bool {
-        matches!(self, Self::Rbd { .. })
+        matches!(self, Self::Rbd { .. }) || self.is_san()
     }
 
     /// Whether hosts need [`PoolSettings::key`] to use the pool.
     pub const fn needs_key(&self) -> bool {
-        matches!(self, Self::Rbd { .. })
+        matches!(self, Self::Rbd { .. } | Self::Iscsi { user: Some(_), .. })
     }
 
     /// Identifies the storage, leaving out the addresses that lead to it, which may change.
@@ -126,7 +184,7 @@ impl PoolBackend {
     pub fn path(&self) -> Option<&str> {
         match self {
             Self::LocalDirectory { path } | Self::SharedDirectory { path } => Some(path),
-            Self::Rbd { .. } | Self::LvmThin { .. } | Self::Zfs { .. } => None,
+            _ => None,
         }
     }
 }
@@ -138,11 +196,14 @@ impl fmt::Display for PoolBackend {
             Self::Rbd { monitors, pool, user } => write!(f, "{user}@{}/{pool}", monitors.join(",")),
             Self::LvmThin { volume_group, thin_pool } => write!(f, "{volume_group}/{thin_pool}"),
             Self::Zfs { dataset } => f.write_str(dataset),
+            Self::Iscsi { target, lun, .. } => write!(f, "{target}/{lun}"),
+            Self::NvmeTcp { subsystem, namespace, .. } => write!(f, "{subsystem}/{namespace}"),
+            Self::SharedDevice { device } => f.write_str(device),
         }
     }
 }
 
-/// A Ceph user's key in base64, as `ceph auth get-key` prints it. `Debug` does not show it.
+/// See [`PoolSettings::key`]. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
 #[debug("PoolSecret(..)")]
@@ -204,7 +265,8 @@ pub struct PoolSettings {
     /// A host that is using the export follows a change when it next boots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nfs: Option<NfsExport>,
-    /// The Ceph user's key. Write-only; an update that omits it keeps the key.
+    /// The Ceph user's key, the CHAP password, or the hosts' NVMe key from `nvme gen-dhchap-key`.
+    /// Write-only; an update that omits it keeps the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub key: Option<PoolSecret>,
@@ -244,7 +306,36 @@ impl PoolSettings {
         };
         let are_monitors = |all: &Vec<String>| all.iter().all(|it| is_monitor(it));
         let location = self.backend.to_string();
+        let (target, key_signs) = match &self.backend {
+            PoolBackend::Iscsi { target, .. } => (Some(("backend/target", target)), CHAP_SIGNS),
+            PoolBackend::NvmeTcp { subsystem, .. } => {
+                (Some(("backend/subsystem", subsystem)), "+/=:-")
+            }
+            _ => (None, "+/="),
+        };
+        let is_target = |name: &str| {
+            is_plain(name, TARGET_LEN_MAX, ".:-_") && name.starts_with(char::is_alphanumeric)
+        };
+        let is_device = |path: &str| {
+            let name = path.strip_prefix("/dev/disk/by-id/");
+            name.is_some_and(|it| is_plain(it, 200, ".:-_") && !it.starts_with('.'))
+        };
         let checks = [
+            (
+                self.backend.portals().is_some(),
+                "backend/portals",
+                "must have entries of the form IP or IP:PORT",
+            ),
+            (
+                target.is_none_or(|(_, name)| is_target(name)),
+                target.map_or("", |(field, _)| field),
+                "must have at most 223 letters, digits and `.:-_`",
+            ),
+            (
+                !matches!(self.backend, PoolBackend::SharedDevice { .. }) || is_device(&location),
+                "backend/device",
+                "must be a link in /dev/disk/by-id, because other names differ between hosts",
+            ),
             (
                 // The device mapper doubles each hyphen, and allows 127 bytes with the volume's name.
                 !matches!(self.backend, PoolBackend::LvmThin { .. })
@@ -284,11 +375,23 @@ impl PoolSettings {
                 "nfs",
                 "needs a shared directory of the form /var/lib/novacron/pools/NAME",
             ),
-            (self.key.is_none() || monitors.is_some(), "key", "applies only to Ceph"),
             (
-                self.key.as_ref().is_none_or(|key| is_plain(&key.0, 128, "+/=")),
+                self.key.is_none()
+                    || self.backend.needs_key()
+                    || matches!(self.backend, PoolBackend::NvmeTcp { .. }),
                 "key",
-                "must be base64, as `ceph auth get-key` prints it",
+                "applies only to Ceph, NVMe/TCP, and iSCSI with a user",
+            ),
+            (
+                self.key.as_ref().is_none_or(|key| is_plain(&key.0, 128, key_signs)),
+                "key",
+                match self.backend {
+                    PoolBackend::Iscsi { .. } => {
+                        "must have at most 128 ASCII characters, without spaces and `#`"
+                    }
+                    PoolBackend::NvmeTcp { .. } => "must be as `nvme gen-dhchap-key` prints it",
+                    _ => "must be base64, as `ceph auth get-key` prints it",
+                },
             ),
             (self.host_labels.to_string().len() <= 256, "host_labels", "must be at most 256 bytes"),
             (
@@ -552,6 +655,34 @@ mod tests {
         for dataset in ["", "/tank", "tank/", "-r", "tank/..", "tank@old", "tank/a b"] {
             assert!(!is_valid(zfs(dataset)), "{dataset}");
         }
+    }
+
+    #[test]
+    fn san_pool_takes_only_addresses_and_plain_names() {
+        let error = |portal: &str, target: &str, key: &str| {
+            let (portals, target, user) =
+                (vec![portal.to_owned()], target.to_owned(), "a".parse().ok());
+            let backend = PoolBackend::Iscsi { portals, target, lun: 1, user };
+            let key = Some(PoolSecret(key.to_owned()));
+            PoolSettings { key, ..PoolSettings::new(backend) }.first_error().map(|it| it.0)
+        };
+        for portal in ["10.0.0.1", "10.0.0.1:3261", "fd00::1", "[fd00::1]:3261"] {
+            assert_eq!(error(portal, "iqn.2001-04.com.example:vms", "s3cret!$"), None);
+        }
+        for portal in ["", "san", "10.0.0.1:0", "10.0.0.1,1"] {
+            assert_eq!(error(portal, "iqn.a", "a").as_deref(), Some("backend/portals"), "{portal}");
+        }
+        for target in ["", "-a", "..", "iqn.a/b", "iqn.a,b=c"] {
+            assert_eq!(error("::1", target, "a").as_deref(), Some("backend/target"), "{target}");
+        }
+        assert_eq!(error("::1", "iqn.a", "a\nb").as_deref(), Some("key"));
+        let is_device = |path: &str| {
+            PoolSettings::new(PoolBackend::SharedDevice { device: path.to_owned() })
+                .first_error()
+                .is_none()
+        };
+        assert!(is_device("/dev/disk/by-id/wwn-0x6001"));
+        assert!(!is_device("/dev/sda") && !is_device("/dev/disk/by-id/../../sda"));
     }
 
     #[test]

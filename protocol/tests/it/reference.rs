@@ -127,12 +127,15 @@ fn pool_types_reference_lists_every_feature() {
     use novacron_protocol::storage::pool::{PoolBackend, PoolFeature};
     use strum::IntoEnumIterator as _;
 
-    let backends: [PoolBackend; 5] = serde_json::from_value(serde_json::json!([
+    let backends: [PoolBackend; 8] = serde_json::from_value(serde_json::json!([
         { "kind": "local-directory", "path": "a" },
         { "kind": "lvm-thin", "volume_group": "a", "thin_pool": "a" },
         { "kind": "zfs", "dataset": "a" },
         { "kind": "shared-directory", "path": "a" },
         { "kind": "rbd", "monitors": [], "pool": "a", "user": "a" },
+        { "kind": "iscsi", "portals": [], "target": "a", "lun": 0 },
+        { "kind": "nvme-tcp", "portals": [], "subsystem": "a", "namespace": 1 },
+        { "kind": "shared-device", "device": "a" },
     ]))
     .unwrap();
     let rows = PoolFeature::iter().map(|feature| {

@@ -76,7 +76,11 @@ impl DiskSummary {
         Self::parse(&head).map_err(invalid)
     }
 
-    fn parse(head: &[u8]) -> Result<Self, InvalidDisk> {
+    /// Like [`Self::read`], for the first sector of a disk.
+    ///
+    /// # Errors
+    /// If it is not qcow2 or has an external data file.
+    pub fn parse(head: &[u8]) -> Result<Self, InvalidDisk> {
         if features(head)? & EXTERNAL_DATA != 0 {
             return Err(InvalidDisk::ExternalData);
         }

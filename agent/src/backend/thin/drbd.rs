@@ -20,8 +20,9 @@ use novacron_protocol::storage::replica::SYNC_PORTS;
 use novacron_protocol::{ByteCount, Millis, ObjectId};
 use serde::{Deserialize, Serialize};
 
-use super::engine::{self, DrbdStep, PREFIX};
-use super::mapper::{self, LinearDevice};
+use super::engine::{DrbdStep, PREFIX};
+use super::mapper::LinearDevice;
+use crate::backend::helper;
 use crate::files;
 
 const PACKAGE: &str = "drbd-utils";
@@ -269,7 +270,7 @@ impl DrbdResource {
 
     fn resize(self, devices: &DrbdDevices) -> io::Result<()> {
         let Some(status) = self.status() else { return Ok(()) };
-        if mapper::size_of(&self.device()?)? >= mapper::size_of(&devices.volume)? {
+        if helper::size_of(&self.device()?)? >= helper::size_of(&devices.volume)? {
             return Ok(());
         }
         if !status.is_primary {
@@ -301,7 +302,7 @@ impl DrbdResource {
             format!("--ping-timeout={}", (timeout.0 / 100).clamp(5, 300)),
             format!("--csums-after-crash-only={}", if *compares_blocks { "no" } else { "yes" }),
         ]);
-        engine::run(PACKAGE, command.args(is_replica.then_some("--discard-my-data"))).map(drop)
+        helper::run(PACKAGE, command.args(is_replica.then_some("--discard-my-data"))).map(drop)
     }
 
     /// Ends the requests of a guest that is gone, which would keep its device open.
@@ -387,7 +388,7 @@ fn port_in(link: &Path) -> Option<u16> {
 
 /// Also checks that the module is the kernel's own, and gives it the [`HANDLER`].
 pub(super) fn load_module() -> io::Result<()> {
-    engine::load_module("drbd", "boot the distribution's kernel")?;
+    helper::load_module("drbd", "boot the distribution's kernel")?;
     if !fs::read_to_string(STATUS)?.starts_with("version: 8.4.") {
         return Err(io::Error::other(
             "synchronous replicas need the kernel's own DRBD 8.4; remove drbd-dkms",
@@ -405,11 +406,11 @@ pub(super) fn load_module() -> io::Result<()> {
 fn edit_metadata(minor: u16, device: &Path, args: &[&str]) -> io::Result<()> {
     let mut command = Command::new("drbdmeta");
     command.args([&minor.to_string(), "v08"]).arg(device).arg("flex-external").args(args);
-    engine::run(PACKAGE, &mut command).map(drop)
+    helper::run(PACKAGE, &mut command).map(drop)
 }
 
 fn drbdsetup(args: &[&str]) -> io::Result<()> {
-    engine::run(PACKAGE, Command::new("drbdsetup").args(args)).map(drop)
+    helper::run(PACKAGE, Command::new("drbdsetup").args(args)).map(drop)
 }
 
 #[cfg(test)]

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
 use std::{fmt, io};
 
 use novacron_protocol::storage::drive::Redundancy;
@@ -13,8 +11,6 @@ use serde::{Deserialize, Serialize};
 
 /// The start of the name of each of NovaCron's volumes. The udev rules look for it.
 pub(super) const PREFIX: &str = "novacron.";
-/// Time after which a program is killed. Removing a large volume can take minutes.
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Texts that are stored with a volume. They have letters, digits and `._-/=`.
 pub(super) type Labels = BTreeSet<String>;
@@ -164,27 +160,6 @@ pub(super) fn parse_device(path: &Path) -> Option<(PoolBackend, String)> {
         }
     };
     is_own(name).then(|| (location, name.to_owned()))
-}
-
-/// Runs a program of the Debian package `package`, and returns its output.
-pub(super) fn run(package: &str, command: &mut Command) -> io::Result<String> {
-    let output = novacron_process::run(command.env("LC_ALL", "C"), &[], COMMAND_TIMEOUT);
-    novacron_process::stdout(output.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => {
-            io::Error::other(format!("{error}; install the package {package}"))
-        }
-        _ => error,
-    })?)
-}
-
-/// Loads a kernel module, unless it is loaded or built in. `remedy` tells how to get it.
-pub(super) fn load_module(module: &str, remedy: &str) -> io::Result<()> {
-    if Path::new("/sys/module").join(module).exists() {
-        return Ok(());
-    }
-    run("kmod", Command::new("modprobe").arg(module)).map(drop).map_err(|error| {
-        io::Error::other(format!("cannot load the kernel module {module}; {remedy} ({error})"))
-    })
 }
 
 #[cfg(test)]

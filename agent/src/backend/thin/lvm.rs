@@ -12,6 +12,7 @@ use novacron_protocol::{ByteCount, LocalName};
 use serde::Deserialize;
 
 use super::engine::{self, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
+use crate::backend::helper;
 
 const TAG: &str = "novacron:";
 const OWNER_TAG: &str = "novacron:host=";
@@ -267,7 +268,7 @@ impl ThinEngine for Lvm {
                 self.group
             )));
         }
-        engine::load_module("dm_thin_pool", "boot the distribution's kernel")
+        helper::load_module("dm_thin_pool", "boot the distribution's kernel")
     }
 
     fn format(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()> {
@@ -297,7 +298,7 @@ fn lvm(args: &[&str]) -> Command {
 }
 
 fn run(command: &mut Command) -> io::Result<String> {
-    engine::run("lvm2", command)
+    helper::run("lvm2", command)
 }
 
 fn tags(option: &str, labels: &Labels) -> Vec<String> {

@@ -3,19 +3,16 @@
 //! It is a linear mapping whose table can change while it is open. That puts DRBD under a running guest,
 //! or takes it away, and gives the disk the same path on every host.
 
-use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::{fs, io};
 
 use novacron_protocol::storage::pool::PoolBackend;
 use novacron_protocol::{ByteCount, Digest};
 
 use super::engine;
+use crate::backend::helper::{LINK_DIR, create_device, device_number, dmsetup, size_of, sysfs_dir};
 use crate::files;
-
-/// Holds a link `KIND/POOL/VOLUME` to each device, because a device's name is too short for those.
-const LINK_DIR: &str = "/dev/novacron";
 
 /// A linear mapping, which need not exist. The methods block, and only `exists` works without privileges.
 #[derive(Debug)]
@@ -49,9 +46,7 @@ impl LinearDevice {
         let (number, sectors) = (device_number(target)?, size_of(target)?.0 / ByteCount::SECTOR.0);
         let table = format!("0 {sectors} linear {number} 0");
         if !self.path().exists() {
-            // LVM does not look for physical volumes in a device that it takes for a logical volume.
-            let uuid = format!("LVM-{}", Digest::of(self.name.as_bytes()));
-            dmsetup(&["create", &self.name, "--uuid", &uuid, "--table", &table])?;
+            create_device(&self.name, &table)?;
         } else if !self.shows(target)? {
             dmsetup(&["reload", &self.name, "--table", &table])?;
             dmsetup(&["resume", &self.name])?;
@@ -99,25 +94,4 @@ pub(super) fn parse_guest_path(path: &Path) -> Option<(PoolBackend, String)> {
         }
     };
     (location.kind() == kind && engine::is_own(name)).then(|| (location, name.to_owned()))
-}
-
-/// Returns the size of a block device without opening it, which a DRBD device may not allow.
-pub(super) fn size_of(device: &Path) -> io::Result<ByteCount> {
-    let sectors = fs::read_to_string(sysfs_dir(device)?.join("size"))?;
-    Ok(ByteCount(sectors.trim().parse::<u64>().map_err(io::Error::other)? * ByteCount::SECTOR.0))
-}
-
-fn sysfs_dir(device: &Path) -> io::Result<PathBuf> {
-    Ok(Path::new("/sys/dev/block").join(device_number(device)?))
-}
-
-/// Returns `MAJOR:MINOR`.
-fn device_number(device: &Path) -> io::Result<String> {
-    let missing = |error| io::Error::other(format!("cannot find {}: {error}", device.display()));
-    let number = fs::metadata(device).map_err(missing)?.rdev();
-    Ok(format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number)))
-}
-
-fn dmsetup(args: &[&str]) -> io::Result<()> {
-    engine::run("dmsetup", Command::new("dmsetup").args(args)).map(drop)
 }

@@ -1,38 +1,28 @@
-//! The service that runs LVM, ZFS and DRBD for the agent, which lacks the privileges, and its client.
-//!
-//! `novacron-pools.socket` starts one process for each connection. That process outlives an agent that
-//! stops, so a change is not cut short. Each request and response is one line of JSON.
+//! The requests with which the agent has the privileged service run LVM, ZFS and DRBD.
 
-use std::fs::{DirBuilder, File};
-use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::os::unix::net::UnixStream;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use novacron_daemon::systemd;
+use novacron_protocol::ObjectId;
 use novacron_protocol::storage::drive::{FORMAT_TIMEOUT, FormatDrives};
 use novacron_protocol::storage::pool::{PoolBackend, PoolSettings};
-use novacron_protocol::{Digest, ObjectId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::drbd::{DrbdDevices, DrbdResource, LinkStep};
-use super::engine::{self, COMMAND_TIMEOUT, ThinEngine, ThinListing, ThinStep};
+use super::engine::{self, ThinEngine, ThinListing, ThinStep};
 use super::lvm::Lvm;
 use super::mapper::{self, LinearDevice};
 use super::naming::{self, VolumeRole};
 use super::zfs::Zfs;
+use crate::backend::helper::{COMMAND_TIMEOUT, HelperConnection, HelperRequest, lock};
 use crate::disk::{StorageError, StorageResult};
 use crate::drives;
 
-const SOCKET: &str = "/run/novacron-pools.sock";
-/// Directory of the files that keep two processes from changing one pool.
-const LOCK_DIR: &str = "/run/novacron-pools";
-
 #[derive(Debug, Serialize, Deserialize)]
-struct PoolRequest {
+pub(in crate::backend) struct PoolRequest {
     location: PoolBackend,
     action: PoolAction,
 }
@@ -50,7 +40,7 @@ enum PoolAction {
 
 /// A connection to the service, which is opened when it is needed.
 #[derive(Debug, Default)]
-pub(super) struct PoolService(Option<BufReader<UnixStream>>);
+pub(super) struct PoolService(HelperConnection);
 
 impl PoolService {
     pub(super) fn apply(
@@ -90,47 +80,16 @@ impl PoolService {
         action: PoolAction,
         timeout: Duration,
     ) -> StorageResult<T> {
-        let request = PoolRequest { location: location.clone(), action };
-        let unavailable =
-            |error| StorageError::Unavailable(format!("cannot ask novacron-pools.socket: {error}"));
-        // An agent that was started by hand has no sandbox.
-        let response = match systemd::is_service() || Path::new(SOCKET).exists() {
-            true => self.exchange(&request, timeout).map_err(unavailable)??,
-            false => handle(request)?,
-        };
-        serde_json::from_value(response).map_err(|error| unavailable(error.into()))
-    }
-
-    /// After an error, the connection is closed, so that a late response is never taken for the next.
-    fn exchange(
-        &mut self,
-        request: &PoolRequest,
-        timeout: Duration,
-    ) -> io::Result<StorageResult<Value>> {
-        let mut socket =
-            self.0.take().map_or_else(|| UnixStream::connect(SOCKET).map(BufReader::new), Ok)?;
-        socket.get_ref().set_read_timeout(Some(timeout))?;
-        socket.get_mut().write_all((serde_json::to_string(request)? + "\n").as_bytes())?;
-        let mut line = String::new();
-        socket.read_line(&mut line)?;
-        let response = serde_json::from_str(&line)?;
-        self.0 = Some(socket);
-        Ok(response)
+        self.0.call(PoolRequest { location: location.clone(), action }, timeout)
     }
 }
 
-/// Answers the requests on the standard input until it ends.
-///
-/// # Errors
-/// If a request is malformed. It is no error if the agent has stopped meanwhile.
-pub fn serve() -> serde_json::Result<()> {
-    for line in io::stdin().lines().map_while(Result::ok) {
-        let response = serde_json::to_string(&handle(serde_json::from_str(&line)?))?;
-        if writeln!(io::stdout(), "{response}").is_err() {
-            break;
-        }
+impl HelperRequest for PoolRequest {
+    const KIND: &str = "thin";
+
+    fn handle(self) -> StorageResult<Value> {
+        handle(self)
     }
-    Ok(())
 }
 
 /// Fails if `location` is not a valid thin pool or dataset.
@@ -230,11 +189,4 @@ impl DeviceStack<'_> {
         }
         Ok(listing)
     }
-}
-
-fn lock(subject: &str) -> io::Result<File> {
-    DirBuilder::new().recursive(true).mode(0o700).create(LOCK_DIR)?;
-    let path = format!("{LOCK_DIR}/{}", Digest::of(subject.as_bytes()));
-    let file = File::options().append(true).create(true).open(path)?;
-    file.lock().map(|()| file)
 }

@@ -13,6 +13,7 @@ use novacron_protocol::storage::drive::Redundancy;
 use uuid::Uuid;
 
 use super::engine::{self, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
+use crate::backend::helper;
 
 const PACKAGE: &str = "zfsutils-linux";
 const LABELS: &str = "novacron:labels";
@@ -84,7 +85,7 @@ impl Zfs {
         }
         let columns = ["--raw", "--noheadings", "--output=PATH,TYPE,FSTYPE,LABEL"];
         let (table, name) =
-            (engine::run("util-linux", Command::new("lsblk").args(columns))?, self.zpool());
+            (helper::run("util-linux", Command::new("lsblk").args(columns))?, self.zpool());
         let members = table.lines().filter_map(|line| match Vec::from_iter(line.split(' '))[..] {
             [path, "disk" | "part", "zfs_member", label] if label == name => Some(path),
             _ => None,
@@ -228,11 +229,11 @@ impl ThinEngine for Zfs {
 }
 
 fn load_module() -> io::Result<()> {
-    engine::load_module("zfs", "install the package zfs-dkms and the kernel's headers")
+    helper::load_module("zfs", "install the package zfs-dkms and the kernel's headers")
 }
 
 fn run(command: &mut Command) -> io::Result<String> {
-    engine::run(PACKAGE, command)
+    helper::run(PACKAGE, command)
 }
 
 fn zfs(args: &[&str]) -> io::Result<String> {

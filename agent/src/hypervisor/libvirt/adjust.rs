@@ -207,7 +207,7 @@ fn adjust_disks(
 /// QEMU must be told.
 pub(super) fn grow_device(disk: &DiskLocation, size: ByteCount) -> StorageResult<ByteCount> {
     match disk.native().filter(|_| disk.device().is_some()) {
-        Some(device) => device.grow(size).and_then(|()| device.size()),
+        Some(device) => device.grow(size).and_then(|()| device.size()).map(|it| it.max(size)),
         None => Ok(size),
     }
 }

@@ -116,7 +116,9 @@ fn open_disks(domain: &Domain) -> CallResult<BTreeMap<DiskLocation, DiskBitmaps>
         // Recent libvirt versions give a raw disk no format node.
         let node = layer("format").or_else(|| layer("storage"));
         let unknown = || CallError::Refused(format!("QEMU has no block node for {location}"));
-        let bitmaps = node.and_then(describe).ok_or_else(unknown)?;
+        let mut bitmaps = node.and_then(describe).ok_or_else(unknown)?;
+        // Nothing would keep the bitmaps of a native disk right while its guest is off.
+        bitmaps.is_persistent &= location.native().is_none();
         found.insert(location, bitmaps);
     }
     Ok(found)

@@ -107,6 +107,16 @@ impl Connection {
         commit: &dyn Fn() -> StorageResult<()>,
     ) -> CallResult<()> {
         let domain = self.domain(vm)?;
+        let xml = domain.xml_desc(0)?;
+        let cache = disk_at(&xml, &copy.from).and_then(|disk| attribute(disk, "driver", "cache"));
+        // The copy would inherit the mode, and lose cached writes if the paths to its device failed.
+        if copy.is_shared
+            && copy.to.device().is_some()
+            && !matches!(cache, Some("none" | "directsync"))
+        {
+            let text = "the disk uses the host's page cache; stop the VM to move it onto a SAN";
+            return Err(CallError::Refused(text.to_owned()));
+        }
         QemuMonitor(&domain).activate_disks()?;
         let mirror =
             Mirror { domain: &domain, disk: target_of(&domain, &copy.from)?, copy, observer };

@@ -8,6 +8,7 @@ use roxmltree::Document;
 use virt::sys;
 
 use super::connection::Connection;
+use super::qemu::QemuMonitor;
 use super::{CallError, CallResult, ownership};
 use crate::disk::DiskLocation;
 use crate::disk::native::{self, FenceStep, NativeDisk, NativeSource, NetworkSource, RUNTIME_DIR};
@@ -27,17 +28,29 @@ impl Connection {
         epoch: u64,
         disks: &[DiskLocation],
     ) -> CallResult<()> {
+        self.open_access(FenceStep::Claim, vm, epoch, disks)
+    }
+
+    /// Takes a `step` of fencing that precedes opening `disks`.
+    pub(super) fn open_access(
+        &self,
+        step: FenceStep,
+        vm: VmId,
+        epoch: u64,
+        disks: &[DiskLocation],
+    ) -> CallResult<()> {
         if natives(disks).next().is_none() {
             return Ok(());
         }
-        native::fence(FenceStep::Claim, vm, epoch, natives(disks))?;
+        native::fence(step, vm, epoch, natives(disks))?;
         let epoch = epoch.to_string();
+        files::make_dir(Path::new(RUNTIME_DIR)).map_err(failed)?;
         files::replace(&runtime_file(vm, EPOCH), epoch.as_bytes(), Fsync::No).map_err(failed)?;
         self.define_secrets(disks)
     }
 
     /// Gives libvirt the keys for `disks`. It keeps them only in memory, and never reveals them.
-    pub(super) fn define_secrets(&self, disks: &[DiskLocation]) -> CallResult<()> {
+    fn define_secrets(&self, disks: &[DiskLocation]) -> CallResult<()> {
         for disk in natives(disks) {
             let NativeSource::Network(NetworkSource { secret, secret_type, .. }) = disk.source()
             else {
@@ -54,9 +67,7 @@ impl Connection {
 
     /// See [`crate::hypervisor::block::BlockDriver::record_writers`].
     pub(super) fn record_writers(&self, vm: VmId) -> CallResult<()> {
-        let epoch = files::optional(fs::read_to_string(runtime_file(vm, EPOCH))).map_err(failed)?;
-        let Some(epoch) = epoch else { return Ok(()) };
-        let epoch = epoch.parse().map_err(|error| failed(io::Error::other(error)))?;
+        let Some(epoch) = claimed_epoch(vm)? else { return Ok(()) };
         native::fence(FenceStep::RecordWriters, vm, epoch, natives(&self.sources(vm)?))?;
         files::remove(&runtime_file(vm, STARTING)).map_err(failed)
     }
@@ -65,7 +76,10 @@ impl Connection {
     pub(super) fn start_recorded(&self, vm: VmId) -> CallResult<()> {
         let domain = self.domain(vm)?;
         if !domain.is_active()? {
-            self.define_secrets(&self.sources(vm)?)?;
+            // The secrets and devices from the first claim may be gone.
+            let disks = self.sources(vm)?;
+            claimed_epoch(vm)?
+                .map_or(Ok(()), |epoch| self.open_access(FenceStep::Start, vm, epoch, &disks))?;
             ownership::grant(&domain, &domain.xml_desc(0)?)?;
             fs::write(runtime_file(vm, STARTING), []).map_err(failed)?;
             domain.create_with_flags(sys::VIR_DOMAIN_START_PAUSED)?;
@@ -81,6 +95,15 @@ impl Connection {
         self.record_writers(vm).inspect_err(|_| drop(self.destroy(vm)))
     }
 
+    /// Adds space to the native disks that have used up theirs, if that is why the guest is paused.
+    pub(super) fn make_room(&self, vm: VmId) -> CallResult<()> {
+        let disks = self.sources(vm)?;
+        if natives(&disks).next().is_some() && QemuMonitor(&self.domain(vm)?).lacks_space()? {
+            natives(&disks).try_for_each(NativeDisk::make_room)?;
+        }
+        Ok(())
+    }
+
     /// Lists the domain's disks, including the targets of block copies.
     fn sources(&self, vm: VmId) -> CallResult<Vec<DiskLocation>> {
         let xml = self.domain(vm)?.xml_desc(0)?;
@@ -92,6 +115,11 @@ impl Connection {
 /// Whether this host has claimed native disks for `vm`.
 pub(super) fn is_claimed(vm: VmId) -> bool {
     runtime_file(vm, EPOCH).exists()
+}
+
+fn claimed_epoch(vm: VmId) -> CallResult<Option<u64>> {
+    let text = files::optional(fs::read_to_string(runtime_file(vm, EPOCH))).map_err(failed)?;
+    text.map(|it| it.parse().map_err(|error| failed(io::Error::other(error)))).transpose()
 }
 
 /// Removes this host's files about a VM that has left it.
@@ -106,7 +134,7 @@ fn failed(error: io::Error) -> CallError {
 }
 
 fn natives(disks: &[DiskLocation]) -> impl Iterator<Item = &dyn NativeDisk> {
-    disks.iter().filter(|disk| disk.device().is_none()).filter_map(DiskLocation::native)
+    disks.iter().filter(|disk| disk.raw_device().is_none()).filter_map(DiskLocation::native)
 }
 
 fn runtime_file(vm: VmId, extension: &str) -> PathBuf {

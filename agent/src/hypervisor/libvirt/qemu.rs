@@ -168,6 +168,12 @@ impl QemuMonitor<'_> {
         })
     }
 
+    /// Whether a write to one of the disks has failed for lack of space.
+    pub(super) fn lacks_space(&self) -> CallResult<bool> {
+        let drives: Vec<Value> = self.execute("query-block", &json!({}))?;
+        Ok(drives.iter().any(|drive| drive["io-status"] == "nospace"))
+    }
+
     /// Lists the writable qcow2 disks.
     fn qcow2_disks(&self) -> CallResult<Vec<BlockNode>> {
         Ok(self.writable_disks()?.filter(|node| node.drv == "qcow2").collect())

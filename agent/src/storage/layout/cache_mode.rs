@@ -28,9 +28,14 @@ impl VmFiles {
         pool: Option<&Name>,
         wanted: DiskCache,
     ) -> StorageResult<DiskCache> {
-        if let Some(set) =
-            [wanted, self.dirs.cache(pool)].into_iter().find(|mode| *mode != DiskCache::Auto)
-        {
+        let set = [wanted, self.dirs.cache(pool)].into_iter().find(|mode| *mode != DiskCache::Auto);
+        // The page cache drops what it fails to write, and writes to a SAN fail whenever its paths do.
+        if self.dirs.is_san(pool) {
+            let is_synchronous =
+                matches!(set, Some(DiskCache::Writethrough | DiskCache::Directsync));
+            return Ok(if is_synchronous { DiskCache::Directsync } else { DiskCache::None });
+        }
+        if let Some(set) = set {
             return Ok(set);
         }
         // The kernel encrypts in the page cache, and would block QEMU's native I/O to do so.

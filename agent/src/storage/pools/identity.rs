@@ -118,7 +118,7 @@ impl LocalDirs {
         Err(PoolFault { health: PoolHealth::Mismatched, message })
     }
 
-    /// Like [`Self::verify`], for a local pool that is no directory.
+    /// Like [`Self::verify`], for a pool that is no directory.
     pub(super) fn activate(
         &self,
         desired: &DesiredPool,
@@ -131,7 +131,7 @@ impl LocalDirs {
         Err(PoolFault { health: PoolHealth::Mismatched, message })
     }
 
-    fn token(&self) -> io::Result<ObjectId> {
+    pub(super) fn token(&self) -> io::Result<ObjectId> {
         let (_creating, path) = (self.marked.lock(), self.data_dir.join(HOST_TOKEN));
         if !path.try_exists()? {
             files::replace(&path, Uuid::new_v4().to_string().as_bytes(), Fsync::Yes)?;

@@ -1,5 +1,6 @@
 //! `novacron pool`: manages storage pools.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -11,7 +12,7 @@ use novacron_client::{ApiRequest, Client, JsonResponse};
 use novacron_protocol::storage::drive::{FORMAT_TIMEOUT, FormatDrives, Redundancy};
 use novacron_protocol::storage::pool::{
     DiskCache, NFS_MOUNT_ROOT, NfsExport, NfsVersion, PoolBackend, PoolHealth, PoolSecret,
-    PoolSettings, PoolState,
+    PoolSettings, PoolState, UNFORMATTED,
 };
 use novacron_protocol::{Labels, LocalName, Name};
 
@@ -35,14 +36,17 @@ pub(crate) enum PoolCommand {
   novacron pool create tank --zfs tank/vms
   novacron pool create nas --nfs nas.example.com:/vms
   novacron pool create cephfs --shared /mnt/cephfs/vms
-  novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key")]
+  novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key
+  novacron pool create san --iscsi iqn.2001-04.com.example:vms/1 --portal 10.0.1.5 --portal 10.0.2.5
+  novacron pool create fc --shared-device /dev/disk/by-id/wwn-0x600a098038303053")]
     Create(Box<CreateArgs>),
-    /// Make the storage of an LVM-thin or ZFS pool on one host, from whole drives
+    /// Make the storage of an LVM-thin or ZFS pool on one host from whole drives, or that of a new SAN
+    /// pool from its device
     #[command(after_help = "Examples:
   novacron pool format local --host h1 --drive sdb --drive sdc
   novacron pool format tank --host h1 --drive nvme1n1 --erase S5GXNF0R123456")]
     Format(FormatArgs),
-    /// Change a pool's hosts, projects, overcommit, cache mode or Ceph credentials
+    /// Change a pool's hosts, projects, overcommit, cache mode, addresses or credentials
     Edit(Box<EditArgs>),
     /// List pools
     List,
@@ -73,7 +77,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "SERVER:/PATH", group = "backend")]
     nfs: Option<String>,
     /// Use this version of NFS, and not the server's newest
-    #[arg(long, value_name = "4.1|4.2", conflicts_with_all = ["local_dir", "shared", "lvm_thin", "zfs", "rbd"])]
+    #[arg(long, value_name = "4.1|4.2", conflicts_with_all = ["local_dir", "shared", "lvm_thin", "zfs", "rbd", "iscsi", "nvme_tcp", "shared_device"])]
     nfs_version: Option<NfsVersion>,
     /// Use this LVM thin pool, which is separate on each host
     #[arg(long, value_name = "VG/POOL", group = "backend", value_parser = parse_lvm_thin)]
@@ -85,6 +89,15 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "CEPH_POOL", group = "backend")]
     #[arg(requires_all = ["monitors", "user", "key_file"])]
     rbd: Option<LocalName>,
+    /// Have the hosts log in to this iSCSI target, and share the LUN
+    #[arg(long, value_name = "IQN/LUN", group = "backend", requires = "portals", value_parser = parse_iscsi)]
+    iscsi: Option<PoolBackend>,
+    /// Have the hosts connect to this NVMe/TCP subsystem, and share the namespace
+    #[arg(long, value_name = "NQN/NAMESPACE", group = "backend", requires = "portals", value_parser = parse_nvme)]
+    nvme_tcp: Option<PoolBackend>,
+    /// Share this device in /dev/disk/by-id, which all hosts already see, such as a Fibre Channel LUN
+    #[arg(long, value_name = "LINK", group = "backend")]
+    shared_device: Option<String>,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -95,6 +108,21 @@ fn parse_lvm_thin(text: &str) -> Result<PoolBackend, String> {
     Ok(PoolBackend::LvmThin { volume_group: parse(group)?, thin_pool: parse(pool)? })
 }
 
+fn parse_iscsi(text: &str) -> Result<PoolBackend, String> {
+    let (target, lun) = split_number(text).ok_or("must have the form IQN/LUN")?;
+    Ok(PoolBackend::Iscsi { portals: Vec::new(), target, lun, user: None })
+}
+
+fn parse_nvme(text: &str) -> Result<PoolBackend, String> {
+    let (subsystem, namespace) = split_number(text).ok_or("must have the form NQN/NAMESPACE")?;
+    Ok(PoolBackend::NvmeTcp { portals: Vec::new(), subsystem, namespace })
+}
+
+fn split_number<T: std::str::FromStr>(text: &str) -> Option<(String, T)> {
+    let (name, number) = text.rsplit_once('/')?;
+    Some((name.to_owned(), number.parse().ok()?))
+}
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct FormatArgs {
     /// Name or ID of the pool
@@ -103,7 +131,7 @@ pub(crate) struct FormatArgs {
     #[arg(long)]
     host: String,
     /// Use the drive with this name or serial number, as `host disks` lists it (repeatable)
-    #[arg(long = "drive", value_name = "DRIVE", required = true)]
+    #[arg(long = "drive", value_name = "DRIVE")]
     drives: Vec<String>,
     /// Survive failed drives this way: none, mirror, parity or double-parity [default: none for one
     /// drive, mirror for an even number, otherwise parity]
@@ -133,10 +161,13 @@ struct SettingsArgs {
     /// Connect to this Ceph monitor (repeatable)
     #[arg(long = "monitor", value_name = "HOST[:PORT]")]
     monitors: Vec<String>,
-    /// Connect as this Ceph user, without `client.`
+    /// Connect to this address of an iSCSI or NVMe/TCP target (repeatable, once for each path)
+    #[arg(long = "portal", value_name = "IP[:PORT]")]
+    portals: Vec<String>,
+    /// Connect as this CHAP user, or this Ceph user without `client.`
     #[arg(long, value_name = "USER")]
     user: Option<LocalName>,
-    /// Read the Ceph user's key, as `ceph auth get-key` prints it, from this file
+    /// Read the Ceph user's key, the CHAP password or the NVMe host key from this file
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Put the pool only on hosts with this label (repeatable)
@@ -159,15 +190,23 @@ struct SettingsArgs {
 
 impl SettingsArgs {
     fn apply(self, mut spec: PoolSettings) -> CliResult<PoolSettings> {
-        if let PoolBackend::Rbd { monitors, user, .. } = &mut spec.backend {
-            if !self.monitors.is_empty() {
-                *monitors = self.monitors;
+        match (&mut spec.backend, self.monitors) {
+            (_, new) if new.is_empty() => {}
+            (PoolBackend::Rbd { monitors, .. }, new) => *monitors = new,
+            _ => return Err(CliError::new("--monitor applies only to Ceph pools")),
+        }
+        match (&mut spec.backend, self.portals) {
+            (_, new) if new.is_empty() => {}
+            (PoolBackend::Iscsi { portals, .. } | PoolBackend::NvmeTcp { portals, .. }, new) => {
+                *portals = new;
             }
-            if let Some(new) = self.user {
-                *user = new;
-            }
-        } else if self.user.is_some() || !self.monitors.is_empty() {
-            return Err(CliError::new("--monitor and --user apply only to Ceph pools"));
+            _ => return Err(CliError::new("--portal applies only to iSCSI and NVMe/TCP pools")),
+        }
+        match (&mut spec.backend, self.user) {
+            (_, None) => {}
+            (PoolBackend::Rbd { user, .. }, Some(new)) => *user = new,
+            (PoolBackend::Iscsi { user, .. }, new) => *user = new,
+            _ => return Err(CliError::new("--user applies only to Ceph and iSCSI pools")),
         }
         if let Some(path) = self.key_file {
             let text = fs::read_to_string(&path).map_err(|error| {
@@ -201,12 +240,15 @@ pub(crate) fn run(invocation: &Invocation, command: PoolCommand) -> CliResult {
 }
 
 fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
-    let CreateArgs { name, local_dir, shared, nfs, nfs_version, lvm_thin, zfs, rbd, settings } =
-        args;
+    let CreateArgs { name, local_dir, shared, nfs, nfs_version, zfs, rbd, settings, .. } = args;
     let nfs = nfs.map(|source| NfsExport { source, version: nfs_version });
     let shared = shared.or(nfs.as_ref().map(|_| format!("{NFS_MOUNT_ROOT}{name}")));
     let rbd = rbd.zip(settings.user.clone());
-    let backend = lvm_thin
+    let backend = args
+        .lvm_thin
+        .or(args.iscsi)
+        .or(args.nvme_tcp)
+        .or(args.shared_device.map(|device| PoolBackend::SharedDevice { device }))
         .or(zfs.map(|dataset| PoolBackend::Zfs { dataset }))
         .or(rbd.map(|(pool, user)| PoolBackend::Rbd { monitors: Vec::new(), pool, user }))
         .or(shared.map(|path| PoolBackend::SharedDirectory { path }))
@@ -214,7 +256,21 @@ fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
     let spec = settings.apply(PoolSettings { nfs, ..PoolSettings::new(backend) })?;
     let manifest = ResourceManifest::new(name.clone(), spec);
     let client = invocation.client()?;
-    let pool = await_check(client, client.post("/pools", &manifest)?)?;
+    let mut pool = await_check(client, client.post("/pools", &manifest)?)?;
+    if let Some(host) = pool
+        .view
+        .problems
+        .iter()
+        .find(|it| it.message.ends_with(UNFORMATTED))
+        .map(|it| it.host.clone())
+    {
+        let (drives, redundancy, erase, offered) = Default::default();
+        let request = FormatDrives { pool: name.clone(), drives, redundancy, erase, offered };
+        let formatted = format_on(client, host.id, pool.view.meta.id, &request).map_err(|error| {
+            error.hint(format!("pool {name} is created; finish it with `novacron pool format {name} --host {}`", host.name))
+        })?;
+        pool = await_check(client, formatted)?;
+    }
     let StoragePoolView { hosts, hosts_ready, problems, .. } = &pool.view;
     let problems: Vec<String> =
         problems.iter().map(|it| format!("host {}: {}", it.host.name, it.message)).collect();
@@ -242,24 +298,36 @@ fn format(invocation: &Invocation, args: FormatArgs) -> CliResult {
     let (drives, redundancy, erase) = (drives.clone(), *redundancy, erase.clone());
     let body =
         FormatDrives { pool: pool.name.clone(), drives, redundancy, erase, offered: Vec::new() };
-    let request = ApiRequest::post_json(&format!("/hosts/{}/disks/format", host.id), &body);
+    let found = format_on(client, host.id, pool.id, &body)?;
+    let (pool, host, redundancy) = (pool.name, host.name, body.redundancy());
+    let text = match found.view.spec.backend.is_san() {
+        true => format!("pool {pool} is formatted\n"),
+        false => format!("host {host} has pool {pool}, with redundancy {redundancy}\n"),
+    };
+    invocation.output.print(&found.value, text)
+}
+
+/// Has `host` format the storage of `pool`, and waits until it can use the pool.
+fn format_on(
+    client: &Client,
+    host: impl Display,
+    pool: impl Display,
+    body: &FormatDrives,
+) -> CliResult<JsonResponse<StoragePoolView>> {
+    let request = ApiRequest::post_json(&format!("/hosts/{host}/disks/format"), body);
     client.execute(&request.extend_timeout(FORMAT_TIMEOUT))?;
     let started = Instant::now();
     loop {
-        let found = client.get::<StoragePoolView>(&format!("/pools/{}", pool.id))?;
-        match found.view.problems.iter().find(|it| it.host.id == host.id) {
+        let found = client.get::<StoragePoolView>(&format!("/pools/{pool}"))?;
+        match found.view.problems.iter().find(|it| it.host.id.to_string() == host.to_string()) {
             Some(_) if started.elapsed() < CHECK_TIMEOUT => thread::sleep(10 * POLL_INTERVAL),
             Some(problem) => {
                 return Err(CliError::new(format!(
                     "the drives are formatted, but host {} cannot use pool {}: {}",
-                    host.name, pool.name, problem.message
+                    problem.host.name, body.pool, problem.message
                 )));
             }
-            None => {
-                let (pool, host, redundancy) = (pool.name, host.name, body.redundancy());
-                let text = format!("host {host} has pool {pool}, with redundancy {redundancy}\n");
-                return invocation.output.print(&found.value, text);
-            }
+            None => return Ok(found),
         }
     }
 }

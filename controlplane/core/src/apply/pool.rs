@@ -240,6 +240,7 @@ fn locations_overlap(a: &PoolSettings, b: &PoolSettings) -> bool {
         (PoolBackend::Zfs { dataset: a }, PoolBackend::Zfs { dataset: b }) => {
             a.split('/').next() == b.split('/').next()
         }
+        (a, b) if a.is_san() => a.location() == b.location(),
         (a, b) => !a.is_shared() && a == b,
     };
     (is_same || paths.is_some_and(|(a, b)| a.starts_with(b) || b.starts_with(a)))

@@ -16,11 +16,15 @@ const REDUNDANCIES: Record<Schema<"Redundancy"> | "", string> = {
   "double-parity": "Double parity: two drives may fail",
 };
 
+const SAN = ["iscsi", "nvme-tcp", "shared-device"];
+
 export function FormatDialog({ host, drives, onDone, onClose }: Props) {
   const all = useList("/api/v1/pools", {}, { all: true }).items;
-  const pools = all.filter(({ spec }) => ["lvm-thin", "zfs"].includes(spec.backend.kind));
+  const pools = all.filter(({ spec }) => ["lvm-thin", "zfs", ...SAN].includes(spec.backend.kind));
   const [picked, setPicked] = useState<string>();
   const pool = picked ?? pools[0]?.name ?? "";
+  const isSan = pools.some((it) => it.name === pool && SAN.includes(it.spec.backend.kind));
+  const [lun, setLun] = useState("");
   const [redundancy, setRedundancy] = useState("");
   // The chosen drives, each with the text that confirms the loss of its data.
   const [chosen, setChosen] = useState<Record<string, string>>({});
@@ -32,9 +36,9 @@ export function FormatDialog({ host, drives, onDone, onClose }: Props) {
   async function format() {
     const body = {
       pool,
-      drives: Object.keys(chosen),
+      drives: isSan ? [] : Object.keys(chosen),
       redundancy: (redundancy || null) as Schema<"Redundancy"> | null,
-      erase: Object.values(chosen).filter(Boolean),
+      erase: (isSan ? [lun] : Object.values(chosen)).filter(Boolean),
     };
     const params = { path: { host: host.id } };
     await unwrap(api.POST("/api/v1/hosts/{host}/disks/format", { params, body }));
@@ -47,7 +51,7 @@ export function FormatDialog({ host, drives, onDone, onClose }: Props) {
       onSubmit={format}
       onClose={onClose}
     >
-      {pools.length === 0 && <Notice tone="warn" title="Create an LVM or ZFS pool first" />}
+      {pools.length === 0 && <Notice tone="warn" title="Create an LVM, ZFS or SAN pool first" />}
       <SelectField
         label="Pool"
         name="/pool"
@@ -56,8 +60,16 @@ export function FormatDialog({ host, drives, onDone, onClose }: Props) {
         value={pool}
         onChange={setPicked}
       />
-      {unused.length === 0 && <Notice tone="warn" title="The host has no unused drive" />}
-      {unused.map(({ name, model, serial, size, signatures }) => (
+      {isSan && (
+        <TextField
+          label="Device to erase"
+          hint="Leave this empty, unless an error says that the device holds data"
+          value={lun}
+          onChange={setLun}
+        />
+      )}
+      {!isSan && unused.length === 0 && <Notice tone="warn" title="The host has no unused drive" />}
+      {(isSan ? [] : unused).map(({ name, model, serial, size, signatures }) => (
         <Fragment key={name}>
           <CheckboxField
             label={[name, model, formatBytes(size)].filter(Boolean).join(", ")}
@@ -78,6 +90,7 @@ export function FormatDialog({ host, drives, onDone, onClose }: Props) {
       <SelectField
         label="Redundancy"
         name="/redundancy"
+        disabled={isSan}
         options={Object.entries(REDUNDANCIES).map(([value, label]) => ({ value, label }))}
         value={redundancy}
         onChange={setRedundancy}

@@ -12,10 +12,15 @@ type Backend = Schema<"PoolBackend">;
 export const BACKENDS: Record<Backend["kind"], string> = {
   "shared-directory": "Shared directory",
   rbd: "Ceph RBD",
+  iscsi: "iSCSI",
+  "nvme-tcp": "NVMe/TCP",
+  "shared-device": "Fibre Channel or other shared device",
   "local-directory": "Local directory",
   "lvm-thin": "LVM thin pool",
   zfs: "ZFS",
 };
+
+const LOCAL: Backend["kind"][] = ["local-directory", "lvm-thin", "zfs"];
 
 const CACHE_MODES = ["auto", "none", "writeback", "writethrough", "directsync"];
 
@@ -23,8 +28,17 @@ const FROM_DRIVES = "If a host lacks it, format drives on that host's page after
 
 function blank(kind: Backend["kind"]): Backend {
   if (kind === "rbd") return { kind, monitors: [], pool: "", user: "" };
+  if (kind === "iscsi") return { kind, portals: [], target: "", lun: 0 };
+  if (kind === "nvme-tcp") return { kind, portals: [], subsystem: "", namespace: 1 };
+  if (kind === "shared-device") return { kind, device: "" };
   if (kind === "lvm-thin") return { kind, volume_group: "", thin_pool: "" };
   return kind === "zfs" ? { kind, dataset: "" } : { kind, path: "" };
+}
+
+/** Returns the label of the field for the pool's key, if it has one. */
+function keyLabel(backend: Backend) {
+  if (backend.kind === "iscsi") return backend.user ? "CHAP password" : undefined;
+  return { rbd: "Ceph key", "nvme-tcp": "Host key" }[backend.kind as string];
 }
 
 type BackendProps = { value: Backend; onChange: (to: Backend) => void; exists: boolean };
@@ -37,6 +51,51 @@ function BackendFields({ value, onChange, exists }: BackendProps) {
     value: text,
     onChange: (text: string) => onChange({ ...value, [key]: text }),
   });
+  if (value.kind === "iscsi" || value.kind === "nvme-tcp") {
+    const number = (key: string, count: number) => ({
+      name: `/spec/backend/${key}`,
+      disabled: exists,
+      value: count,
+      onChange: (count: number) => onChange({ ...value, [key]: count }),
+    });
+    return (
+      <>
+        <ListField
+          label="Portals"
+          name="/spec/backend/portals"
+          hint="IP or IP:PORT for each path, separated by commas"
+          value={value.portals}
+          onChange={(portals) => onChange({ ...value, portals })}
+        />
+        {value.kind === "iscsi" ? (
+          <>
+            <TextField label="Target" hint="Its IQN" {...bind("target", value.target)} />
+            <NumberField label="LUN" min={0} {...number("lun", value.lun)} />
+            <TextField
+              label="CHAP user"
+              hint="Optional"
+              name="/spec/backend/user"
+              value={value.user ?? ""}
+              onChange={(user) => onChange({ ...value, user: user || null })}
+            />
+          </>
+        ) : (
+          <>
+            <TextField label="Subsystem" hint="Its NQN" {...bind("subsystem", value.subsystem)} />
+            <NumberField label="Namespace" min={1} {...number("namespace", value.namespace)} />
+          </>
+        )}
+      </>
+    );
+  }
+  if (value.kind === "shared-device")
+    return (
+      <TextField
+        label="Device"
+        hint="A link in /dev/disk/by-id"
+        {...bind("device", value.device)}
+      />
+    );
   if (value.kind === "zfs")
     return <TextField label="Dataset" hint={FROM_DRIVES} {...bind("dataset", value.dataset)} />;
   if (value.kind === "lvm-thin")
@@ -72,6 +131,7 @@ function BackendFields({ value, onChange, exists }: BackendProps) {
 export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }) {
   const { body, nameField, bind, setSpec } = useDraft(old, { backend: blank("shared-directory") });
   const { spec } = body;
+  const secret = keyLabel(spec.backend);
   const save = () =>
     old
       ? unwrap(
@@ -120,14 +180,14 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
           }
         />
       )}
-      {spec.backend.kind === "rbd" && (
+      {secret && (
         <TextField
-          label="Ceph key"
+          label={secret}
           name="/spec/key"
           type="password"
           autoComplete="new-password"
           placeholder={old && "Unchanged"}
-          required={!old}
+          required={!old && spec.backend.kind !== "nvme-tcp"}
           value={spec.key ?? ""}
           onChange={(key) => setSpec({ ...spec, key: key || null })}
         />
@@ -147,7 +207,7 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
         value={spec.cache ?? "auto"}
         onChange={(cache) => setSpec({ ...spec, cache: cache as Schema<"DiskCache"> })}
       />
-      {["shared-directory", "rbd"].includes(spec.backend.kind) && (
+      {!LOCAL.includes(spec.backend.kind) && (
         <NumberField
           label="Overcommit (%)"
           name="/spec/overcommit_percent"

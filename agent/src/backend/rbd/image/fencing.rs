@@ -86,7 +86,7 @@ impl PoolFence<'_> {
     }
 
     /// Lists the object's keys. Fails if one belongs to a later epoch.
-    fn checked_keys(&self) -> StorageResult<Vec<String>> {
+    pub(super) fn checked_keys(&self) -> StorageResult<Vec<String>> {
         let keys = self.pool.keys(&self.object)?;
         match keys.iter().filter_map(|key| epoch_of(key)).max() {
             Some(latest) if latest > self.epoch => Err(StorageError::Refused(format!(

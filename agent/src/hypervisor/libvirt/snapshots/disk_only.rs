@@ -12,6 +12,8 @@ use novacron_protocol::VmId;
 use virt::domain::Domain;
 use virt::sys;
 
+use crate::disk::link::DiskFormat;
+use crate::disk::native::NativeDisk;
 use crate::disk::{DiskLocation, StorageResult};
 use crate::hypervisor::libvirt::copy::CopyPauses;
 use crate::hypervisor::libvirt::qemu::QemuMonitor;
@@ -27,12 +29,12 @@ pub(super) fn take(
     pauses: &CopyPauses,
 ) -> CallResult<()> {
     let add = |disk: &DiskLocation| disk.add_snapshot(name);
-    let devices = Vec::from_iter(disks.iter().filter(|disk| disk.device().is_some()));
+    let devices = Vec::from_iter(disks.iter().filter(|disk| disk.raw_device().is_some()));
     let add_each = || {
         QemuMonitor(domain).snapshot_disks(name, disks.len() - devices.len())?;
         Ok(devices.iter().copied().try_for_each(add)?)
     };
-    // A block device cannot take part in QEMU's transaction, so only a pause gives one instant.
+    // A raw block device cannot take part in QEMU's transaction, so only a pause gives one instant.
     let add_live = || match devices.is_empty() {
         true => add_each(),
         false => pauses.while_paused(vm, domain, add_each),
@@ -40,6 +42,7 @@ pub(super) fn take(
     let taken = match domain.is_active()? {
         true => {
             prepare(disks)?;
+            natives(disks).try_for_each(NativeDisk::reserve_snapshot)?;
             guest_agent::with_frozen_file_systems(domain, add_live)
         }
         false => disks.iter().try_for_each(add).map_err(CallError::from),
@@ -49,10 +52,11 @@ pub(super) fn take(
 
 /// Fails if the pool of one of `disks` is in no state to change it.
 pub(super) fn prepare(disks: &[DiskLocation]) -> StorageResult<()> {
-    disks
-        .iter()
-        .filter_map(DiskLocation::native)
-        .try_for_each(crate::disk::native::NativeDisk::prepare_change)
+    natives(disks).try_for_each(NativeDisk::prepare_change)
+}
+
+fn natives(disks: &[DiskLocation]) -> impl Iterator<Item = &dyn NativeDisk> {
+    disks.iter().filter_map(DiskLocation::native)
 }
 
 /// Returns the `disks` of an inactive domain to the snapshot `name`.
@@ -62,12 +66,12 @@ pub(super) fn revert(name: &str, disks: &[DiskLocation]) -> StorageResult<()> {
 
 /// Deletes the snapshot `name` from those of `disks` that have it.
 pub(super) fn delete(domain: &Domain, name: &str, disks: &[DiskLocation]) -> CallResult<()> {
-    disks.iter().filter_map(DiskLocation::native).try_for_each(|it| it.remove_snapshot(name))?;
-    if domain.is_active()? {
-        return QemuMonitor(domain).delete_snapshot(name);
+    if !domain.is_active()? {
+        return Ok(disks.iter().try_for_each(|disk| disk.remove_snapshot(name))?);
     }
-    let mut files = disks.iter().filter(|disk| disk.file().is_some());
-    Ok(files.try_for_each(|file| file.remove_snapshot(name))?)
+    let mut raw = natives(disks).filter(|it| it.format() == DiskFormat::Raw);
+    raw.try_for_each(|it| it.remove_snapshot(name))?;
+    QemuMonitor(domain).delete_snapshot(name)
 }
 
 fn register(domain: &Domain, name: &str) -> CallResult<()> {

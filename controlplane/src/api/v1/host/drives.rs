@@ -27,7 +27,7 @@ pub(crate) async fn list(mut ctx: RequestContext) -> ApiResult {
     }
 }
 
-/// Make the storage of an LVM-thin or ZFS pool on a host, from whole drives.
+/// Make the storage of an LVM-thin or ZFS pool on a host from whole drives, or that of a new SAN pool from its device.
 ///
 /// A drive that is in use or offered to guests is refused, and so is one with a signature unless `erase` names it. The pool
 /// becomes ready on the host shortly afterwards.
@@ -38,16 +38,19 @@ pub(crate) async fn format(
     ctx: RequestContext,
     Json(mut request): Json<FormatDrives>,
 ) -> ApiResult {
-    if let Some((field, message)) = request.first_error() {
-        return Err(ApiError::invalid(&format!("/{field}"), message));
-    }
     let state = ctx.read_latest().await?.state;
     let host = find::host(&state, &ctx.target)?;
+    let is_san = state.pool(&request.pool).is_some_and(|it| it.spec.settings.backend.is_san());
+    if let Some((field, message)) =
+        request.first_error().filter(|_| !is_san || !request.drives.is_empty())
+    {
+        return Err(ApiError::invalid(&format!("/{field}"), message));
+    }
     let Some(pool) = state.pool(&request.pool) else {
         return Err(ApiError::invalid("/pool", format!("there is no pool {}", request.pool)));
     };
     let backend = &pool.spec.settings.backend;
-    if !backend.is_made_of_drives() {
+    if !backend.is_made_of_drives() && !backend.is_san() {
         let message = format!("{pool} cannot be made from drives: its type is {}", backend.kind());
         return Err(ApiError::invalid("/pool", message));
     }

@@ -113,7 +113,10 @@ async fn seal(
         None => stored.cloned(),
     };
     if key.is_none() && settings.backend.needs_key() {
-        return Err(ApiError::invalid("/spec/key", "is required for Ceph"));
+        return Err(ApiError::invalid(
+            "/spec/key",
+            "is required for Ceph, and for iSCSI with a user",
+        ));
     }
     Ok(StoragePoolSpec { settings, key })
 }
