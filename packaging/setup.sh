@@ -37,7 +37,7 @@ TEST="curl e2fsprogs fdisk tpm2-tools mtools ntfs-3g python3-venv xfsprogs
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign
       ipmitool nut-client nut-server openipmi openssl slapd ldap-utils squid-openssl"
 STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"
-HOSTS="$STORAGE_SERVERS minisign mmdebstrap mtools nbdkit nut-server openipmi openssh-client python3-pytest squid-openssl syslinux"
+HOSTS="$STORAGE_SERVERS minisign mmdebstrap mtools nbdkit nut-server openipmi openssh-client python3-pytest squid-openssl syslinux tgt"
 INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra fence-agents lvm2 pebble rsyslog samba-ad-dc samba-ad-provision"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"

@@ -42,7 +42,8 @@ class Fleet:
             for file in host.drives.values():
                 file.unlink()
         for server in self.servers:
-            server.terminate()
+            # tgtd ignores a request to stop while it has targets.
+            server.kill()
             server.wait()
         shutil.rmtree(self.work)
 

@@ -8,6 +8,7 @@ export PATH=$PATH:/usr/sbin PYTHONDONTWRITEBYTECODE=1
 # The tests have no network, so all downloads come first.
 for release in trixie bookworm; do tests/hosts/host-image.sh $release; done >/dev/null
 tests/hosts/mtty.sh
+tests/hosts/nvme-target.sh
 tests/hosts/guest-image.sh >/dev/null
 tests/scripts/debian-guest.sh target/lab/debian
 exec tests/hosts/isolate.sh /usr/bin/python3 -m pytest -p no:cacheprovider --verbose --tb=short -rfEs --durations=0 \
