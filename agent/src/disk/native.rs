@@ -99,7 +99,9 @@ pub enum NativeSource<'a> {
 pub enum FenceStep {
     /// Cuts off the writers of earlier epochs. It precedes opening the disks, which need not exist.
     Claim,
-    /// The same for a guest that is about to boot. It also fails while another host has the disks open.
+    /// The same while the guest that this host started at the epoch `from` is running, which it spares.
+    Renew { from: u64 },
+    /// Like `Claim`, for a guest that is about to boot. It also fails while another host has the disks open.
     Start,
     /// Takes the place of `Claim` on a migration's destination, which must not cut off the source. The
     /// epoch may have risen since that started the guest.

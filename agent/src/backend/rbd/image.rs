@@ -195,7 +195,8 @@ impl NativeDisk for RbdImage {
         let images = disks.iter().map(|name| self.pool.image(*name)).collect();
         let fence = PoolFence { pool: &self.pool, object: record_object(vm), epoch, images };
         match step {
-            FenceStep::Claim | FenceStep::Start => fence.claim(),
+            FenceStep::Claim | FenceStep::Start => fence.claim(None),
+            FenceStep::Renew { from } => fence.claim(Some(from)),
             FenceStep::Share => fence.checked_keys().map(drop),
             FenceStep::RecordWriters => fence.record_writers(),
         }

@@ -165,7 +165,9 @@ impl LockedPool<'_> {
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
         // A host lists a disk before it gives it a device, so the writers need no other record.
-        if matches!(step, FenceStep::Claim | FenceStep::Start) && !own.is_empty() {
+        if matches!(step, FenceStep::Claim | FenceStep::Renew { .. } | FenceStep::Start)
+            && !own.is_empty()
+        {
             self.claim(&own, epoch, step == FenceStep::Start)?;
         }
         let existing = Vec::from_iter(disks.iter().filter(|key| self.disk(key).is_some()));

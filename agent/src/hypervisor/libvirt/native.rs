@@ -28,7 +28,15 @@ impl Connection {
         epoch: u64,
         disks: &[DiskLocation],
     ) -> CallResult<()> {
-        self.open_access(FenceStep::Claim, vm, epoch, disks)
+        // The recovery of a site raises the epoch of the guests that have survived.
+        let is_running = || self.domain(vm).is_ok_and(|it| it.is_active().unwrap_or(false));
+        let from = claimed_epoch(vm)?.filter(|from| *from < epoch && is_running());
+        self.open_access(
+            from.map_or(FenceStep::Claim, |from| FenceStep::Renew { from }),
+            vm,
+            epoch,
+            disks,
+        )
     }
 
     /// Takes a `step` of fencing that precedes opening `disks`.

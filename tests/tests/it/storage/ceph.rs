@@ -120,6 +120,21 @@ mod integrations {
                 freeze_and_wake(lab)?;
             }
             write(lab, "vda", "successor")?;
+            // This is what a host finds after the recovery of its site has raised the epoch.
+            let epoch = host(lab)?
+                .space
+                .shell(&format!("cd /run/novacron/ceph; cat {id}.epoch; printf 1 >{id}.epoch"))?;
+            ceph.shell(&format!(
+                "omap() {{ verb=$1; shift; rados -p vms $verb novacron.{id} \"$@\"; }}
+                 omap getomapval writers.{0} writers; omap clearomap; omap setomapval writers.1 <writers",
+                epoch.trim()
+            ))?;
+            run(lab, "vm disk attach db more --size 4MiB --pool ceph")?;
+            ensure!(
+                ceph.shell(&format!("rados -p vms listomapkeys novacron.{id}"))?
+                    .contains(epoch.trim())
+            );
+            write(lab, "vda", "spared")?;
             // This is what a host with an outdated assignment finds.
             ceph.shell(&format!("rados -p vms setomapval novacron.{id} claim.{} x", u64::MAX))?;
             run(lab, "vm stop db --force; vm start db --detach")?;

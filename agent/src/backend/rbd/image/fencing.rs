@@ -31,17 +31,24 @@ pub(super) struct PoolFence<'a> {
 }
 
 impl PoolFence<'_> {
-    pub(super) fn claim(&self) -> StorageResult<()> {
+    /// The writers of the epoch `own` are kept, unless another host has claimed the disks since.
+    pub(super) fn claim(&self, own: Option<u64>) -> StorageResult<()> {
         if self.checked_keys()?.contains(&format!("{WRITERS}{}", self.epoch)) {
             return Ok(());
         }
         self.write(CLAIM, "")?;
         let mut earlier = self.checked_keys()?;
         earlier.retain(|key| epoch_of(key).is_some_and(|epoch| epoch < self.epoch));
-        if !earlier.is_empty() {
-            self.blocklist(&earlier)?;
+        let mut kept = Vec::new();
+        match own.filter(|own| earlier.iter().all(|key| epoch_of(key) <= Some(*own))) {
+            _ if earlier.is_empty() => {}
+            Some(own) if earlier.contains(&format!("{WRITERS}{own}")) => {
+                kept =
+                    self.pool.value(&self.object, &format!("{WRITERS}{own}"))?.unwrap_or_default();
+            }
+            _ => self.blocklist(&earlier)?,
         }
-        self.write(WRITERS, "")?;
+        self.write(WRITERS, &String::from_utf8_lossy(&kept))?;
         earlier.iter().try_for_each(|key| self.pool.set_value(&self.object, key, None))
     }
 
