@@ -86,6 +86,10 @@ impl NativeDisk for ThinDisk {
         self.pool.change(|_| Ok(vec![ThinStep::Clone { from, name, labels, is_active: false }]))
     }
 
+    fn reserve_snapshot(&self) -> StorageResult<()> {
+        self.pool.check_current(&self.name)
+    }
+
     fn add_snapshot(&self, name: &str) -> StorageResult<()> {
         self.pool.check_current(&self.name)?;
         // ZFS leaves out what is in the page cache, and the cache mode `unsafe` never flushes that.

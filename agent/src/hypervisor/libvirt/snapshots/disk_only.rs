@@ -41,8 +41,8 @@ pub(super) fn take(
     };
     let taken = match domain.is_active()? {
         true => {
-            prepare(disks)?;
             natives(disks).try_for_each(NativeDisk::reserve_snapshot)?;
+            prepare(disks)?;
             guest_agent::with_frozen_file_systems(domain, add_live)
         }
         false => disks.iter().try_for_each(add).map_err(CallError::from),
