@@ -38,3 +38,5 @@ check 2.0 novacron-drives@.service
 # Can change every drive and load kernel modules, as LVM and ZFS do. Configures DRBD in the host's network
 # namespace, but cannot open an IP socket.
 check 3.8 novacron-pools@.service
+# Runs the hooks of other packages, so it has hardly any sandbox.
+check 9.0 novacron-initramfs.service

@@ -3,6 +3,7 @@
 //! A pool holds disks and small records. Both are named by a [`PoolKey`].
 
 pub mod directory;
+pub mod guest_drives;
 mod helper;
 mod lock_test;
 pub mod rbd;
@@ -62,7 +63,11 @@ pub(crate) fn open(
 /// # Errors
 /// If a request is malformed. It is no error if the agent has stopped meanwhile.
 pub fn serve_requests() -> serde_json::Result<()> {
-    helper::serve::<thin::service::PoolRequest, san::SanRequest>()
+    helper::serve(&[
+        helper::handler::<thin::service::PoolRequest>(),
+        helper::handler::<san::SanRequest>(),
+        helper::handler::<guest_drives::DriveRequest>(),
+    ])
 }
 
 /// Returns the disk that a domain's `source` names, if it belongs to a backend.

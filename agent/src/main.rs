@@ -86,6 +86,9 @@ enum Command {
     /// Run LVM and ZFS for the agent (internal to storage pools)
     #[command(hide = true)]
     ManagePools,
+    /// Copy the list of guests' drives into the initramfs (internal to host devices)
+    #[command(hide = true)]
+    UpdateInitramfs,
 }
 
 #[derive(Subcommand)]
@@ -169,6 +172,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         Command::ReadGuestFiles => Ok(novacron_guest_files::run_worker()?),
         Command::CheckDrives => Ok(novacron_agent::drives::serve()?),
         Command::ManagePools => Ok(novacron_agent::backend::serve_requests()?),
+        Command::UpdateInitramfs => Ok(novacron_agent::backend::guest_drives::update_initramfs()?),
         Command::Config(ConfigCommand::Check { config }) => {
             config.load()?;
             println!("{} is valid", config.path.display());

@@ -95,6 +95,7 @@ systemd-tmpfiles --create novacron-controlplane.conf || :
 /usr/lib/systemd/system/novacron-fencer.service
 /usr/lib/systemd/system/novacron-files.socket
 /usr/lib/systemd/system/novacron-files@.service
+/usr/lib/systemd/system/novacron-initramfs.service
 /usr/lib/systemd/system/novacron-network.service
 /usr/lib/systemd/system/novacron-pools.socket
 /usr/lib/systemd/system/novacron-pools@.service

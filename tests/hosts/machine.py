@@ -9,6 +9,7 @@ import re
 import subprocess
 import threading
 import time
+from base64 import b64decode
 from pathlib import Path
 from socket import AF_INET, AF_UNIX, SOCK_DGRAM, socket as Socket
 
@@ -81,6 +82,7 @@ class Machine:
 
     def __init__(self, directory, number, release, *, numa_nodes=1, cpus=1, tpm=False, drives=None, devices=""):
         self.directory, self.number, self.image = directory, number, TARGET / release
+        self.initrd = self.image / "root/initrd.img"
         self.name, self.address = f"h{number}", f"192.0.2.{number}"
         self.numa_nodes, self.cpus, self.has_tpm, self.devices = numa_nodes, cpus, tpm, devices
         run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
@@ -132,7 +134,7 @@ class Machine:
         with self.file("qemu.log").open("a") as log:
             self.qemu = subprocess.Popen([
                 "qemu-system-x86_64", *options.split(),
-                "-kernel", self.image / "root/vmlinuz", "-initrd", self.image / "root/initrd.img",
+                "-kernel", self.image / "root/vmlinuz", "-initrd", self.initrd,
                 "-append", f"{kernel_options} {FAST_KERNEL}",
                 "-chardev", f"file,id=console,append=on,path={self.file('console')}",
             ], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=os.environ | {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"})
@@ -163,6 +165,11 @@ class Machine:
             process.kill()
             process.wait()
         subprocess.run([*self._ssh(), "-O", "exit"], capture_output=True, check=False)
+
+    def take_own_initrd(self):
+        """Makes the next boot use the initramfs in the host's /boot, as a boot loader would."""
+        self.initrd = self.file("initrd")
+        self.initrd.write_bytes(b64decode(self.run("base64 /boot/initrd.img-$(uname -r)")))
 
     def shut_down(self):
         # The delay lets SSH return first.

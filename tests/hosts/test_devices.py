@@ -1,5 +1,6 @@
 """The USB devices, serial ports, drives, folders and mediated devices of a host."""
 
+import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,13 +22,17 @@ def fleet(request):
                 (file := fleet.work / f"{serial}-{name}").write_text(file.name.ljust(1 << 20))
                 devices += f" -blockdev driver=file,node-name={serial},filename={file}"
             (file := fleet.work / f"drive-{name}").write_bytes(bytes(8 << 20))
+            (nas := fleet.work / f"nas-{name}").write_bytes(bytes(64 << 20))
             devices += f""" -drive if=none,id=spare,format=raw,file={file} -device virtio-blk-pci,drive=spare,serial=spare
+                -drive if=none,id=nas,format=raw,file={nas} -device virtio-blk-pci,drive=nas,serial=nas
                 -serial file:{fleet.work}/serial-{name}"""
             fleet.boot(request.param, devices=devices)
         fleet.start_member()
         import_guest_with_usb(fleet)
         fleet.cli(f"site create shop --lease {LEASE_S}s")
         list(threads.map(lambda host: fleet.join(host, site="shop"), fleet.hosts))
+        # The default initramfs takes a quarter of an hour to build under emulation.
+        fleet.hosts[0].run("printf 'MODULES=dep\\nCOMPRESSLEVEL=1\\n' >/etc/initramfs-tools/conf.d/test")
         yield fleet
 
 
@@ -94,6 +99,28 @@ def test_guest_has_a_serial_port_a_drive_and_a_folder(fleet):
         fleet.cli("pool format lvm --host h1 --drive spare --erase spare")
     assert (fleet.work / "drive-h1").read_bytes().startswith(b"data\n")
     assert host.run("cat /srv/media/file") == "guest"
+
+
+def test_host_leaves_the_volumes_on_a_guests_drive_alone_also_at_boot(fleet):
+    [host, *_], drive = fleet.hosts, "/dev/disk/by-id/virtio-nas"
+    host.run(f"""printf ',20M\\n,20M\\n,\\n' | sfdisk {drive}; udevadm settle; part=$(realpath {drive})
+        vgcreate guest ${{part}}1; lvcreate -l 1 guest; vgchange -an guest; mkfs.ext4 -q -L theirs ${{part}}3
+        mdadm --create /dev/md9 --run --level 1 -n 1 --force ${{part}}2; udevadm settle; mdadm --stop /dev/md9""")
+    fleet.cli(f"host device offer h1 nas --drive {drive} --to default")
+    fleet.create("nas", "--host-device nas", image="usb", memory="192MiB")
+    wait_for("the new initramfs", lambda: not host.run("ls /etc/udev/rules.d | grep outdated || true"))
+    host.take_own_initrd()
+    host.run("sync")
+    boot = fleet.boot_id("nas")
+    host.cut_power()
+    host.power_on()
+
+    wait_for("the guest to start again", lambda: fleet.boot_id("nas") != boot)
+    active = host.run("dmsetup ls; cat /proc/mdstat || true; ls /dev/disk/*")
+    assert not re.search(r"guest|md\d|theirs", active), active
+    fleet.cli("vm delete nas")
+    fleet.cli("host device withdraw h1 nas")
+    wait_for("the drive's return to the host", lambda: host.run("ls /dev/disk/by-label/theirs"))
 
 
 def test_each_guest_gets_a_mediated_device_of_its_own(fleet):

@@ -74,14 +74,21 @@ impl HelperConnection {
     }
 }
 
-/// Answers the requests of the types `A` and `B` on the standard input until it ends.
-pub(super) fn serve<A: HelperRequest, B: HelperRequest>() -> serde_json::Result<()> {
+/// The kind of a request, and the function that decodes and handles it.
+pub(super) type Handler = (&'static str, fn(Value) -> serde_json::Result<StorageResult<Value>>);
+
+pub(super) const fn handler<R: HelperRequest>() -> Handler {
+    (R::KIND, |request| R::deserialize(request).map(R::handle))
+}
+
+/// Answers the requests on the standard input until it ends.
+pub(super) fn serve(handlers: &[Handler]) -> serde_json::Result<()> {
     for line in io::stdin().lines().map_while(Result::ok) {
         let (kind, request): (String, Value) = serde_json::from_str(&line)?;
-        let response = match kind == A::KIND {
-            true => A::deserialize(request)?.handle(),
-            false => B::deserialize(request)?.handle(),
-        };
+        let found = handlers.iter().find(|(its, _)| *its == kind);
+        let response = found
+            .ok_or_else(|| serde::de::Error::unknown_variant(&kind, &[]))
+            .and_then(|(_, handle)| handle(request))?;
         if writeln!(io::stdout(), "{}", serde_json::to_string(&response)?).is_err() {
             break;
         }

@@ -28,6 +28,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::input::LoopInput;
 use super::reporter::LeaderSession;
 use super::{Agent, RunError, admin_requests, lease_file_error, site_page};
+use crate::backend::guest_drives;
 use crate::blocking;
 use crate::control::bandwidth_caps::{self, CappedLink};
 use crate::control::rpc::LoopQuery;
@@ -627,10 +628,16 @@ impl Agent {
         };
         let (generation, vms) = (set.generation, set.vms.len());
         let (encryption, site) = (set.encryption.clone(), set.site.clone());
+        let drives = set.guest_drives();
         match self.core.handle_desired(clock::since_boot(), set) {
             Ok(Acceptance::Accepted) => {
                 self.signatures.admit(generation, signed);
                 self.keys.follow(encryption.as_deref(), site.as_deref());
+                blocking::detach(move || {
+                    if let Err(error) = guest_drives::retain(drives) {
+                        tracing::warn!(%error, "cannot return a drive to the host");
+                    }
+                });
                 tracing::info!(%generation, vms, "accepted VM assignments");
             }
             Ok(Acceptance::Unchanged) => {}

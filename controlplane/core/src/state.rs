@@ -536,6 +536,7 @@ impl State {
             networks: self.desired_networks(host),
             revoked_hosts: self.revoked_hosts_for(host.meta.id),
             interfaces: host.spec.interfaces.clone(),
+            offered_drives: host.offered_drives(),
             firewall: self.desired_firewall(host.meta.id),
             backups: self.desired_backups(host.meta.id),
             repositories: self

@@ -1,6 +1,6 @@
 //! The desired state that the leader sends to a host, and the state that the host observes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bincode::{Decode, Encode};
@@ -191,6 +191,9 @@ pub struct DesiredSet {
     /// restored control plane may not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interfaces: Option<Vec<HostInterface>>,
+    /// The links of the drives that the host offers to guests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offered_drives: Vec<String>,
     /// The security groups of this host's VMs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub firewall: DesiredFirewall,
@@ -228,6 +231,14 @@ pub struct DesiredSet {
 pub struct DesiredVersion(Generation, u64);
 
 impl DesiredSet {
+    /// The links of the drives that are offered to guests or assigned to one. A restored control plane may
+    /// know only the latter.
+    pub fn guest_drives(&self) -> BTreeSet<String> {
+        let assigned = self.vms.iter().flat_map(|vm| &vm.dedicated);
+        let assigned = assigned.flat_map(|it| it.host_devices.values()).filter_map(|it| it.drive());
+        assigned.map(str::to_owned).chain(self.offered_drives.iter().cloned()).collect()
+    }
+
     /// Returns a value that grows whenever an agent's copy of the set changes.
     pub fn version(&self) -> DesiredVersion {
         DesiredVersion(self.generation, self.local_changes)

@@ -12,7 +12,7 @@ use novacron_protocol::{ByteCount, LocalName};
 use serde::Deserialize;
 
 use super::engine::{self, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
-use crate::backend::helper;
+use crate::backend::{guest_drives, helper};
 
 const TAG: &str = "novacron:";
 const OWNER_TAG: &str = "novacron:host=";
@@ -290,7 +290,12 @@ fn lvm(args: &[&str]) -> Command {
     config += " log { report_command_log = 0 }";
     // LVM ignores the content of logical volumes, but not that of zvols and DRBD devices, which guests
     // control. It would also hang on one that holds its requests.
-    let filter = format!(r#""r|^/dev/zd|", "r|^/dev/drbd21[0-9][0-9][0-9]$|", {}"#, *HOST_FILTER);
+    let mut filter = r#""r|^/dev/zd|", "r|^/dev/drbd21[0-9][0-9][0-9]$|", "#.to_owned();
+    for drive in guest_drives::hidden_devices().map(|it| it.display().to_string()) {
+        let separator = if drive.ends_with(|c: char| c.is_ascii_digit()) { "p" } else { "" };
+        filter += &format!(r#""r|^{drive}$|", "r|^{drive}{separator}[0-9]+$|", "#);
+    }
+    filter += &HOST_FILTER;
     config += &format!(" devices {{ filter = [ {} ] }}", filter.trim_end_matches([',', ' ']));
     let mut command = Command::new("lvm");
     command.args(args).args(["--config", &config]).env("LVM_SUPPRESS_FD_WARNINGS", "1");

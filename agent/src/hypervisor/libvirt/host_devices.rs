@@ -9,6 +9,7 @@ use roxmltree::Document;
 
 use super::connection::Connection;
 use super::{CallError, CallResult};
+use crate::backend::guest_drives;
 use crate::drives::writers;
 use crate::hypervisor::domain_xml::host_devices;
 
@@ -43,6 +44,7 @@ impl Connection {
             if taken.contains(&device) || self.has_guest_with(&device)? {
                 return Err(refused(drive, "a guest has it under another name"));
             }
+            guest_drives::hide(drive).map_err(|error| refused(drive, &error.to_string()))?;
             taken.push(device);
         }
         start()

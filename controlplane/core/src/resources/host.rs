@@ -357,6 +357,11 @@ pub struct ResourceUsage {
 }
 
 impl Host {
+    /// The links in `/dev/disk/by-id` of the drives that the host offers to guests.
+    pub fn offered_drives(&self) -> Vec<String> {
+        self.spec.devices.iter().filter_map(|it| it.source.drive()).map(str::to_owned).collect()
+    }
+
     pub fn is_connected(&self) -> bool {
         self.status.connectivity == Connectivity::Connected
     }

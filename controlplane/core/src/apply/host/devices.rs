@@ -86,6 +86,9 @@ impl Transaction<'_> {
         }
         let id = host.meta.id;
         self.modify::<HostSpec, _>(id, |spec, _| spec.devices = devices.to_vec());
+        if host.spec.devices.iter().chain(devices).any(|it| it.source.drive().is_some()) {
+            self.resend_desired([id]);
+        }
         let withdrawn =
             host.spec.devices.iter().filter(|old| devices.iter().all(|it| it.name != old.name));
         let mut messages = Vec::from_iter(
