@@ -188,6 +188,11 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
         None
     }
 
+    /// Whether a pool without a directory is known to encrypt all that it stores. Does no I/O.
+    fn is_encrypted(&self) -> bool {
+        false
+    }
+
     /// Makes the storage of a pool from the drives that `request` names. Fails if the storage exists, or a
     /// drive is in use or has data whose loss is not confirmed.
     fn format(&self, _host: ObjectId, _request: &FormatDrives) -> StorageResult<()> {

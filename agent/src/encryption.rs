@@ -54,6 +54,11 @@ pub(crate) fn set_policy(keys: Vec<SymmetricKey>, required: BTreeSet<VmId>) {
     (policy.keys, policy.required) = (keys, required);
 }
 
+/// Returns the host's storage keys, newest last.
+pub(crate) fn storage_keys() -> Vec<SymmetricKey> {
+    POLICY.lock().keys.clone()
+}
+
 /// Names the directories in which an encrypted subdirectory shows that a VM is encrypted.
 pub(crate) fn set_homes(homes: Vec<PathBuf>) {
     POLICY.lock().homes = homes;
@@ -76,8 +81,7 @@ pub(crate) fn is_supported(dir: &Path) -> bool {
 
 /// Makes the encrypted files on the file system of `dir` accessible, and returns the ids of the keys.
 pub(crate) fn unlock(dir: &Path) -> Vec<KeyId> {
-    let keys = POLICY.lock().keys.clone();
-    keys.iter().filter_map(|key| fscrypt::add_key(dir, key).ok()).collect()
+    storage_keys().iter().filter_map(|key| fscrypt::add_key(dir, key).ok()).collect()
 }
 
 /// Whether `dir` is encrypted with a key that this host does not have.

@@ -90,9 +90,11 @@ class Fleet:
         host.upload("/tmp/packages", *map(package, names))
         host.run("dpkg -i /tmp/packages/*.deb")
 
-    def join(self, host, config="", site=None):
+    def join(self, host, config="", site=None, can_encrypt=False):
         """Installs the agent as the documentation says. The host gets the label `name`."""
         self.install(host, "novacron-agent")
+        if can_encrypt:
+            host.run("tune2fs -O encrypt /dev/vda")
         host.run("mkdir -p /etc/novacron/agent.d; cat >/etc/novacron/agent.d/test.toml", stdin=config.encode())
         token = self.cli(f"token create --role host --label name={host.name}" + (f" --site {site}" if site else ""))
         host.run(f"novacron-agent join {token}; systemctl start novacron-agent")

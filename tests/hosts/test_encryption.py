@@ -17,13 +17,7 @@ def fleet():
         hosts = [fleet.boot("bookworm", tpm=True), fleet.boot("trixie", tpm=True)]
         fleet.start_member()
         fleet.cli("site create shop --encryption on")
-
-        def join(host):
-            host.boot_id()
-            host.run("tune2fs -O encrypt /dev/vda")
-            fleet.join(host, site="shop")
-
-        list(threads.map(join, hosts))
+        list(threads.map(lambda host: fleet.join(host, site="shop", can_encrypt=True), hosts))
         yield fleet
 
 

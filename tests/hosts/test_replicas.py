@@ -20,11 +20,12 @@ def fleet(request):
     with Fleet(f"replicas-{request.param}") as fleet, ThreadPoolExecutor() as threads:
         fleet.kind, hosts = request.param, [fleet.boot(release, drives={"fast": 2048}) for _ in range(2)]
         fleet.start_member()
-        fleet.cli(f"site create shop --lease {LEASE_S}s")
+        fleet.is_encrypted = release == "bookworm"
+        fleet.cli(f"site create shop --lease {LEASE_S}s" + " --encryption on" * fleet.is_encrypted)
         fleet.cli("pool create fast " + {"lvm": "--lvm-thin vg/data", "zfs": "--zfs tank/vms"}[kind])
 
         def set_up(host):
-            fleet.join(host, '[reserve]\ndisk = "0MiB"', site="shop")
+            fleet.join(host, '[reserve]\ndisk = "0MiB"', site="shop", can_encrypt=True)
             host.run("systemctl enable zfs.target" if kind == "zfs" else "true")
             fleet.format_pool("fast", host, "fast")
 
@@ -97,6 +98,7 @@ def test_running_vm_is_converted_changed_and_migrated_without_a_copy(fleet):
     wait_for("the replica", lambda: is_in_sync(source))
     [destination] = set(fleet.hosts) - {source}
     assert received_kib(destination) < 32 << 10, "the empty parts of the disks were sent"
+    wait_for("the encryption", lambda: (fleet.json("vm show db").get("encryption") == "encrypted") == fleet.is_encrypted)
 
     fleet.cli("vm disk resize db data 24MiB")
     wait_for("the larger disk", lambda: fleet.guest("db", f"blockdev --getsize64 {DATA_DEVICE}") == str(24 << 20))

@@ -115,7 +115,12 @@ pub(super) fn run(package: &str, command: &mut Command) -> io::Result<String> {
 
 /// Like [`run`], whatever the exit status.
 pub(super) fn output(package: &str, command: &mut Command) -> io::Result<Output> {
-    let output = novacron_process::run(command.env("LC_ALL", "C"), &[], COMMAND_TIMEOUT);
+    feed(package, command, &[])
+}
+
+/// Like [`output`], with a standard input.
+pub(super) fn feed(package: &str, command: &mut Command, input: &[u8]) -> io::Result<Output> {
+    let output = novacron_process::run(command.env("LC_ALL", "C"), input, COMMAND_TIMEOUT);
     output.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => {
             io::Error::other(format!("{error}; install the package {package}"))

@@ -6,6 +6,7 @@
 mod disk;
 mod drbd;
 mod engine;
+mod luks;
 mod lvm;
 mod mapper;
 mod naming;
@@ -18,6 +19,8 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use novacron_protocol::storage::drive::FormatDrives;
 use novacron_protocol::storage::pool::{PoolBackend, PoolSpace};
@@ -35,6 +38,7 @@ pub(crate) use self::sync_disk::SyncDisk;
 use super::{CachedImage, PoolKey, PoolOwner, StorageBackend};
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, RETAINED, StorageError, StorageResult, qemu_img};
+use crate::encryption;
 
 /// Folder of the imported base images, which are named by their digest.
 const BASES: &str = "base";
@@ -42,6 +46,9 @@ const BASES: &str = "base";
 const HEADER_BYTES: usize = 8;
 /// Free space without which no volume is made, because a write to it might block.
 const FREE_MIN: ByteCount = ByteCount::mib(1);
+/// Time to wait for the host's first storage key.
+const KEY_TIMEOUT: Duration = Duration::from_secs(30);
+const KEY_POLL: Duration = Duration::from_millis(200);
 
 /// A pool whose disks are block devices.
 #[derive(Debug)]
@@ -136,11 +143,21 @@ impl StorageBackend for ThinBackend {
         Some(self)
     }
 
+    fn is_encrypted(&self) -> bool {
+        self.pool.cached_listing().is_some_and(|it| it.is_encrypted)
+    }
+
     fn activate(&self, host: ObjectId) -> StorageResult<PoolOwner> {
         self.pool.activate(host)
     }
 
     fn format(&self, _host: ObjectId, request: &FormatDrives) -> StorageResult<()> {
+        // The control plane may have sent the first key together with this request.
+        let deadline = Instant::now() + KEY_TIMEOUT;
+        while request.encrypt && encryption::storage_keys().is_empty() && Instant::now() < deadline
+        {
+            thread::sleep(KEY_POLL);
+        }
         service::PoolService::default().format(self.pool.location(), request)
     }
 

@@ -180,9 +180,13 @@ impl StoragePools {
         pool.is_some_and(|name| self.get(name).is_ok_and(|it| it.desired.backend.is_san()))
     }
 
-    /// Whether the backend of `pool` has `feature`. True for an unknown pool. Does no I/O.
-    pub(crate) fn supports(&self, pool: &Name, feature: PoolFeature) -> bool {
-        self.get(pool).map_or(true, |it| it.desired.backend.supports(feature))
+    /// Whether `pool` is a local directory, which encrypts single VMs, or is encrypted as a whole. Does no I/O.
+    pub(crate) fn can_encrypt(&self, pool: &Name) -> bool {
+        let can_encrypt = |it: Arc<HostPool>| {
+            it.desired.backend.supports(PoolFeature::Encryption)
+                && it.backend.as_ref().is_ok_and(|it| it.dir().is_some() || it.is_encrypted())
+        };
+        self.get(pool).map_or(true, can_encrypt)
     }
 
     /// Returns the pool for temporary files about a disk in `pool`: that pool, if it is a local directory.

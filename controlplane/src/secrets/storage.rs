@@ -46,7 +46,8 @@ impl Keyring {
         Ok(())
     }
 
-    pub(super) async fn create_storage_key(&self) -> Result<(), KeyringError> {
+    /// Creates the secret from which all storage keys derive, unless it exists.
+    pub(crate) async fn create_storage_key(&self) -> Result<(), KeyringError> {
         let sealed = self.seal(SealPurpose::StorageKey, &generate_key().0).await?;
         self.propose(KeyCommand::CreateStorageKey(sealed)).await
     }

@@ -31,6 +31,9 @@ pub struct StoragePoolView {
     pub hosts: usize,
     /// Number of those that can use it.
     pub hosts_ready: usize,
+    /// Number of those that can also keep encrypted VMs in it.
+    #[serde(default)]
+    pub hosts_encrypting: usize,
     /// The first 100 connected hosts that cannot use the pool.
     pub problems: Vec<PoolProblem>,
 }

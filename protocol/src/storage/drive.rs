@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use strum::Display;
 use utoipa::ToSchema;
 
+use super::pool::PoolBackend;
 use crate::limits::{DRIVE_FAULT_LEN_MAX, POOL_DRIVES_MAX};
 use crate::{ByteCount, Name};
 
@@ -144,7 +145,8 @@ impl ThinPoolState {
 #[serde(deny_unknown_fields)]
 pub struct FormatDrives {
     pub pool: Name,
-    /// The name or serial number of each drive. A SAN pool needs none.
+    /// The name or serial number of each drive. A SAN pool needs none. Without any, a ZFS dataset is made in
+    /// the existing ZFS pool.
     #[serde(default)]
     pub drives: Vec<String>,
     /// The default is `none` for one drive, `mirror` for an even number, and otherwise `parity`.
@@ -154,6 +156,12 @@ pub struct FormatDrives {
     /// number, or its name if it has none.
     #[serde(default)]
     pub erase: Vec<String>,
+    /// Encrypts an LVM or ZFS pool with the host's storage key. A site that encrypts its VMs implies this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypt: bool,
+    /// Adds the drives to the volume group of an existing LVM pool. They are encrypted if the pool is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub add: bool,
     /// Paths of the drives that the host offers to guests, which are refused. The control plane sets them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(ignore)]
@@ -179,6 +187,12 @@ pub enum Redundancy {
 }
 
 impl FormatDrives {
+    /// Returns a request without drives or options.
+    pub fn new(pool: Name) -> Self {
+        let (drives, redundancy, erase, encrypt, add, offered) = Default::default();
+        Self { pool, drives, redundancy, erase, encrypt, add, offered }
+    }
+
     /// Returns the redundancy with its default applied.
     pub fn redundancy(&self) -> Redundancy {
         self.redundancy.unwrap_or(match self.drives.len() {
@@ -188,9 +202,21 @@ impl FormatDrives {
         })
     }
 
-    /// Returns the first invalid field, and what is wrong with it.
-    pub fn first_error(&self) -> Option<(&'static str, String)> {
-        let count = self.drives.len();
+    /// Returns the first field that is invalid for a pool with `backend`, and what is wrong with it.
+    pub fn first_error(&self, backend: &PoolBackend) -> Option<(&'static str, String)> {
+        let (count, is_lvm) = (self.drives.len(), matches!(backend, PoolBackend::LvmThin { .. }));
+        if self.add && !is_lvm {
+            return Some(("add", "applies only to LVM pools".to_owned()));
+        }
+        if self.add && self.redundancy.is_some() {
+            return Some(("redundancy", "cannot be changed by adding drives".to_owned()));
+        }
+        if self.encrypt && !backend.is_made_of_drives() {
+            return Some(("encrypt", "applies only to LVM and ZFS pools".to_owned()));
+        }
+        if count == 0 && !is_lvm && self.redundancy.is_none() {
+            return None;
+        }
         if !(1..=POOL_DRIVES_MAX).contains(&count) {
             return Some(("drives", format!("must have 1 to {POOL_DRIVES_MAX} entries")));
         }
@@ -277,6 +303,24 @@ impl HostDrives {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn options_of_a_format_must_suit_the_type_of_pool() {
+        let [volume_group, thin_pool] = ["vg", "data"].map(|it| it.parse().unwrap());
+        let backends = [
+            PoolBackend::LvmThin { volume_group, thin_pool },
+            PoolBackend::Zfs { dataset: "tank/vms".to_owned() },
+            PoolBackend::SharedDevice { device: "/dev/disk/by-id/wwn-0x1".to_owned() },
+        ];
+        let invalid = |request: FormatDrives| {
+            backends.each_ref().map(|it| request.first_error(it).map_or("", |(field, _)| field))
+        };
+        let bare = FormatDrives::new("fast".parse().unwrap());
+        let one = FormatDrives { drives: vec!["sdb".to_owned()], ..bare.clone() };
+        assert_eq!(invalid(bare), ["drives", "", ""]);
+        assert_eq!(invalid(FormatDrives { encrypt: true, ..one.clone() }), ["", "", "encrypt"]);
+        assert_eq!(invalid(FormatDrives { add: true, ..one }), ["", "add", "add"]);
+    }
 
     #[test]
     fn faults_of_one_kind_share_a_bounded_text() {

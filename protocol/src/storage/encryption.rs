@@ -40,7 +40,7 @@ pub struct DesiredEncryption {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EncryptionReport {
-    /// The local pools whose file system can encrypt; `None` is the default directory.
+    /// The local pools that are encrypted, or whose file system can encrypt; `None` is the default directory.
     pub pools: BTreeSet<Option<Name>>,
     /// The VMs and replicas of which the host has files, and only encrypted ones.
     pub vms: BTreeSet<VmId>,

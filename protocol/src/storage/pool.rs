@@ -122,7 +122,7 @@ impl PoolBackend {
             | Self::NvmeTcp { .. }
             | Self::SharedDevice { .. } => matches!(feature, F::Sharing | F::MigratingSnapshots),
             Self::LvmThin { .. } | Self::Zfs { .. } => {
-                matches!(feature, F::SyncReplicas | F::InstantClones)
+                matches!(feature, F::SyncReplicas | F::InstantClones | F::Encryption)
             }
         }
     }

@@ -621,11 +621,9 @@ samples!(request: CallRequest {
     "drives": CallRequest::Drives => CallRequest::Drives,
     "format-drives": CallRequest::FormatDrives(_) =>
         CallRequest::FormatDrives(Box::new(novacron_protocol::storage::drive::FormatDrives {
-            pool: "fast".parse().unwrap(),
             drives: vec!["sdb".to_owned()],
-            redundancy: None,
             erase: vec!["S123".to_owned()],
-            offered: Vec::new(),
+            ..novacron_protocol::storage::drive::FormatDrives::new("fast".parse().unwrap())
         })),
     "connect-replica": CallRequest::ConnectReplica(_) => CallRequest::ConnectReplica(values::replica_connection().into()),
     "share-replica": CallRequest::ShareReplica { .. } => CallRequest::ShareReplica { vm: vm(), attempt: 3 },

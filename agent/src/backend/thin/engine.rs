@@ -4,13 +4,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fmt, io};
 
+use novacron_encryption::derive_key;
 use novacron_protocol::storage::drive::Redundancy;
 use novacron_protocol::storage::pool::PoolBackend;
-use novacron_protocol::{ByteCount, ObjectId};
+use novacron_protocol::{ByteCount, Digest, ObjectId};
 use serde::{Deserialize, Serialize};
+
+use crate::encryption;
 
 /// The start of the name of each of NovaCron's volumes. The udev rules look for it.
 pub(super) const PREFIX: &str = "novacron.";
+
+/// Ends the error about storage for which no passphrase fits.
+pub(super) const LOCKED: &str = "is encrypted, and this host lacks its key; if the host was reinstalled, \
+    let it join with a token from `novacron token create --role host --host NAME`";
+
+/// The secret that unlocks an encrypted pool: 64 hexadecimal digits.
+#[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
+#[debug("PoolPassphrase(..)")]
+pub(super) struct PoolPassphrase(String);
+
+impl PoolPassphrase {
+    /// Returns one for each storage key of this host, newest last.
+    pub(super) fn of_host() -> Vec<Self> {
+        let derive = |key| derive_key(key, "novacron pool passphrase", &[]);
+        encryption::storage_keys().iter().map(|it| Self(Digest(derive(it).0).to_string())).collect()
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+}
 
 /// Texts that are stored with a volume. They have letters, digits and `._-/=`.
 pub(super) type Labels = BTreeSet<String>;
@@ -22,6 +46,9 @@ pub(super) struct ThinListing {
     pub(super) owner: Option<String>,
     /// If not, the space is unknown.
     pub(super) is_active: bool,
+    /// Whether all of the pool is encrypted with a [`PoolPassphrase`].
+    #[serde(default)]
+    pub(super) is_encrypted: bool,
     /// The space that NovaCron's volumes take together.
     pub(super) used: ByteCount,
     pub(super) free: ByteCount,
@@ -126,17 +153,39 @@ pub(super) trait ThinEngine: fmt::Debug + Send + Sync {
     /// Returns the shell command that undoes [`ThinStep::SetOwner`].
     fn release_command(&self, owner: &str) -> String;
 
-    /// Changes nothing. Fails if the pool is missing or unsuitable.
+    /// Unlocks the pool if it is encrypted, and one of `passphrases` fits. Idempotent.
+    fn unlock(&self, passphrases: &[PoolPassphrase]) -> io::Result<()>;
+
+    /// Changes nothing. Fails if the pool is missing, locked or unsuitable.
     fn list(&self) -> io::Result<ThinListing>;
 
     /// Returns once the devices show the result.
     fn apply(&self, step: &ThinStep) -> io::Result<()>;
 
     /// Fails unless the host has the software for [`Self::format`], and nothing has the pool's name.
-    fn check_can_format(&self) -> io::Result<()>;
+    fn check_can_format(&self, passphrases: &[PoolPassphrase]) -> io::Result<()>;
 
     /// Makes the pool from empty drives, each with its path and size.
-    fn format(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()>;
+    fn format(
+        &self,
+        drives: &[(String, ByteCount)],
+        redundancy: Redundancy,
+        passphrase: Option<&PoolPassphrase>,
+    ) -> io::Result<()>;
+
+    /// Makes the pool in the space of one that the host has already.
+    fn format_within(&self, _passphrase: Option<&PoolPassphrase>) -> io::Result<()> {
+        Err(io::Error::other("it needs drives"))
+    }
+
+    /// Adds the drives that `make_empty` returns to the existing pool. It is called only if that is possible.
+    fn add_drives(
+        &self,
+        _make_empty: &dyn Fn() -> io::Result<Vec<(String, ByteCount)>>,
+        _passphrase: Option<&PoolPassphrase>,
+    ) -> io::Result<()> {
+        Err(io::Error::other("use `zpool add` or `zpool replace` for ZFS"))
+    }
 }
 
 /// Whether `name` is that of one of NovaCron's volumes.

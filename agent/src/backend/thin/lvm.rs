@@ -11,7 +11,8 @@ use novacron_protocol::storage::drive::Redundancy;
 use novacron_protocol::{ByteCount, LocalName};
 use serde::Deserialize;
 
-use super::engine::{self, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
+use super::engine::{self, Labels, PoolPassphrase, ThinEngine, ThinListing, ThinStep, ThinVolume};
+use super::luks::{LuksDrives, UNLOCKED};
 use crate::backend::{guest_drives, helper};
 
 const TAG: &str = "novacron:";
@@ -23,6 +24,8 @@ const METADATA_FULL_PERCENT: f64 = 95.0;
 /// The kernel can use just under 16 GiB.
 const METADATA_MAX: ByteCount = ByteCount::gib(15);
 const METADATA_MIN: ByteCount = ByteCount::mib(8);
+/// The default of 1 MiB describes fewer than a thousand volumes.
+const METADATA_SIZE: &str = "--metadatasize=16m";
 
 /// The patterns of `devices/filter` in lvm.conf(5), separated by commas.
 static HOST_FILTER: LazyLock<String> = LazyLock::new(|| {
@@ -160,6 +163,40 @@ impl Lvm {
         command
     }
 
+    fn is_encrypted(&self) -> io::Result<bool> {
+        let list =
+            || run(&mut lvm(&["vgs", "--noheadings", "--options=pv_name", self.group.as_str()]));
+        Ok(LuksDrives::is_any_unlocked()
+            && list()?.split_whitespace().all(|it| it.starts_with(UNLOCKED) || it == "[unknown]"))
+    }
+
+    /// Runs `add` with the physical volumes for `drives`. If that fails, the drives are empty again.
+    fn with_physical_volumes(
+        &self,
+        drives: &[(String, ByteCount)],
+        passphrase: Option<&PoolPassphrase>,
+        add: impl FnOnce(&[String]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (luks, mut volumes) = (LuksDrives::of(&self.group), Vec::new());
+        let prepared = drives.iter().try_for_each(|(drive, _)| {
+            volumes.push(passphrase.map_or(Ok(drive.clone()), |it| luks.format(drive, it))?);
+            Ok(())
+        });
+        prepared.and_then(|()| add(&volumes)).inspect_err(|_| {
+            // Each command refuses a device that a volume group has after all.
+            for volume in &volumes {
+                let is_free = run(&mut lvm(&["pvcreate", volume])).is_ok()
+                    && run(&mut lvm(&["pvremove", volume])).is_ok();
+                if is_free && passphrase.is_some() {
+                    let _ = helper::dmsetup(&["remove", "--retry", volume]);
+                }
+            }
+            for (drive, _) in drives.iter().filter(|_| passphrase.is_some()) {
+                let _ = helper::run("util-linux", Command::new("wipefs").args(["--all", drive]));
+            }
+        })
+    }
+
     fn make_pool(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()> {
         let (group, count) = (self.group.as_str(), drives.len());
         // Metadata is written in small pieces, which is slow with parity.
@@ -206,9 +243,15 @@ impl ThinEngine for Lvm {
         format!("lvchange --deltag {OWNER_TAG}{owner} {}", self.pool_path())
     }
 
+    fn unlock(&self, passphrases: &[PoolPassphrase]) -> io::Result<()> {
+        LuksDrives::of(&self.group).unlock(passphrases)
+    }
+
     fn list(&self) -> io::Result<ThinListing> {
         let format = ["lvs", "--reportformat=json", "--binary", "--units=b", "--nosuffix", FIELDS];
-        self.parse(&run(lvm(&format).arg(self.group.as_str()))?)
+        let json = run(lvm(&format).arg(self.group.as_str()))
+            .map_err(|error| LuksDrives::of(&self.group).check_unlocked().err().unwrap_or(error))?;
+        Ok(ThinListing { is_encrypted: self.is_encrypted()?, ..self.parse(&json)? })
     }
 
     fn apply(&self, step: &ThinStep) -> io::Result<()> {
@@ -260,7 +303,8 @@ impl ThinEngine for Lvm {
         .map(drop)
     }
 
-    fn check_can_format(&self) -> io::Result<()> {
+    fn check_can_format(&self, passphrases: &[PoolPassphrase]) -> io::Result<()> {
+        self.unlock(passphrases)?;
         let groups = run(&mut lvm(&["vgs", "--noheadings", "--options=vg_name"]))?;
         if groups.split_whitespace().any(|name| name == self.group.as_str()) {
             return Err(io::Error::other(format!(
@@ -268,17 +312,40 @@ impl ThinEngine for Lvm {
                 self.group
             )));
         }
+        let luks = LuksDrives::of(&self.group);
+        luks.check_unlocked().map_err(|error| {
+            io::Error::other(format!("{error}. To give its data up, run `wipefs --all` on it"))
+        })?;
+        // An earlier attempt may have been cut short.
+        luks.lock()?;
         helper::load_module("dm_thin_pool", "boot the distribution's kernel")
     }
 
-    fn format(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()> {
-        let (group, paths) = (self.group.as_str(), || drives.iter().map(|(path, _)| path));
-        // The default of 1 MiB describes fewer than a thousand volumes.
-        run(lvm(&["vgcreate", "--metadatasize=16m", group]).args(paths()))?;
-        self.make_pool(drives, redundancy).inspect_err(|_| {
-            // Leave the drives empty for the next attempt.
-            let _ = run(&mut lvm(&["vgremove", "--force", group]));
-            let _ = run(lvm(&["pvremove"]).args(paths()));
+    fn format(
+        &self,
+        drives: &[(String, ByteCount)],
+        redundancy: Redundancy,
+        passphrase: Option<&PoolPassphrase>,
+    ) -> io::Result<()> {
+        let group = self.group.as_str();
+        self.with_physical_volumes(drives, passphrase, |volumes| {
+            run(lvm(&["vgcreate", METADATA_SIZE, group]).args(volumes))?;
+            self.make_pool(drives, redundancy)
+                .inspect_err(|_| drop(run(&mut lvm(&["vgremove", "--force", group]))))
+        })
+    }
+
+    fn add_drives(
+        &self,
+        make_empty: &dyn Fn() -> io::Result<Vec<(String, ByteCount)>>,
+        passphrase: Option<&PoolPassphrase>,
+    ) -> io::Result<()> {
+        let is_encrypted = self.list()?.is_encrypted;
+        if is_encrypted && passphrase.is_none() {
+            return Err(io::Error::other("this host lacks its key"));
+        }
+        self.with_physical_volumes(&make_empty()?, passphrase.filter(|_| is_encrypted), |volumes| {
+            run(lvm(&["vgextend", METADATA_SIZE, self.group.as_str()]).args(volumes)).map(drop)
         })
     }
 }

@@ -12,7 +12,7 @@ use novacron_protocol::{ByteCount, ObjectId};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::drbd::{CopyState, DrbdResource, DrbdStatuses, LinkStep};
-use super::engine::{DrbdStep, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
+use super::engine::{DrbdStep, LOCKED, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
 use super::naming::{self, SUCCESSOR, VolumeRole};
 use super::service::{PoolService, engine_of};
 use crate::backend::{PoolKey, PoolOwner};
@@ -94,7 +94,17 @@ impl ThinPoolHandle {
     /// See [`crate::backend::StorageBackend::activate`].
     pub(super) fn activate(&self, host: ObjectId) -> StorageResult<PoolOwner> {
         let (mut service, host) = (self.lock()?, host.to_string());
-        let listing = self.send(&mut service, Vec::new())?;
+        let is_unlocked = self.valid_listing().is_some_and(|it| it.is_active);
+        let unlocked = if is_unlocked { Ok(()) } else { service.unlock(&self.location) };
+        // An array may do without a drive that cannot be unlocked.
+        let listing = match (self.send(&mut service, Vec::new()), unlocked) {
+            (Err(error), Err(cause)) if error.to_string().ends_with(LOCKED) => Err(cause),
+            (Ok(listing), Err(error)) => {
+                tracing::warn!(pool = %self, %error, "cannot unlock all drives");
+                Ok(listing)
+            }
+            (listing, _) => listing,
+        }?;
         if let Some(other) = listing.owner.as_ref().filter(|owner| **owner != host) {
             return Ok(PoolOwner::OtherHost { release: self.engine.release_command(other) });
         }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::drbd::{DrbdDevices, DrbdResource, LinkStep};
-use super::engine::{self, ThinEngine, ThinListing, ThinStep};
+use super::engine::{self, PoolPassphrase, ThinEngine, ThinListing, ThinStep};
 use super::lvm::Lvm;
 use super::mapper::{self, LinearDevice};
 use super::naming::{self, VolumeRole};
@@ -33,7 +33,9 @@ enum PoolAction {
     Apply(Vec<ThinStep>),
     /// Returns whether a process has this volume open for writing.
     IsOpen(String),
-    Format(FormatDrives),
+    /// The passphrases are this host's, newest last.
+    Format(FormatDrives, Vec<PoolPassphrase>),
+    Unlock(Vec<PoolPassphrase>),
     /// Does not wait for other changes, which may be waiting for the writes that this one releases.
     ChangeLink(ObjectId, LinkStep),
 }
@@ -71,7 +73,19 @@ impl PoolService {
         location: &PoolBackend,
         request: &FormatDrives,
     ) -> StorageResult<()> {
-        self.call(location, PoolAction::Format(request.clone()), FORMAT_TIMEOUT)
+        self.call(
+            location,
+            PoolAction::Format(request.clone(), PoolPassphrase::of_host()),
+            FORMAT_TIMEOUT,
+        )
+    }
+
+    /// Does nothing on a host without storage keys.
+    pub(super) fn unlock(&mut self, location: &PoolBackend) -> StorageResult<()> {
+        match PoolPassphrase::of_host() {
+            none if none.is_empty() => Ok(()),
+            all => self.call(location, PoolAction::Unlock(all), 2 * COMMAND_TIMEOUT),
+        }
     }
 
     fn call<T: DeserializeOwned>(
@@ -137,16 +151,42 @@ fn handle(PoolRequest { location, action }: PoolRequest) -> StorageResult<Value>
                 is_open(mapper::guest_path(&location, &name))? || is_open(engine.device(&name))?
             ))
         }
-        PoolAction::Format(request) if request.first_error().is_none() => {
+        PoolAction::Unlock(passphrases) => {
+            let _lock = lock(&location.to_string()).map_err(unavailable)?;
+            engine.unlock(&passphrases).map(|()| Value::Null).map_err(unavailable)
+        }
+        PoolAction::Format(request, passphrases) if request.first_error(&location).is_none() => {
             // Requests for two pools may name the same drive.
-            let _lock = lock("").map_err(unavailable)?;
-            let drives =
-                engine.check_can_format().and_then(|()| drives::erase::make_empty(&request));
-            let made = drives.and_then(|drives| engine.format(&drives, request.redundancy()));
-            made.map(|()| Value::Null).map_err(|error| failed("make", error))
+            let _locks = ["", &location.to_string()]
+                .map(lock)
+                .into_iter()
+                .collect::<io::Result<Vec<_>>>()
+                .map_err(unavailable)?;
+            let verb = if request.add { "add drives to" } else { "make" };
+            format(&*engine, &request, &passphrases)
+                .map(|()| Value::Null)
+                .map_err(|it| failed(verb, it))
         }
         _ => Err(StorageError::Refused(format!("invalid request for {location}"))),
     }
+}
+
+fn format(
+    engine: &dyn ThinEngine,
+    request: &FormatDrives,
+    passphrases: &[PoolPassphrase],
+) -> io::Result<()> {
+    let (make_empty, newest) = (|| drives::erase::make_empty(request), passphrases.last());
+    if request.add {
+        return engine.add_drives(&make_empty, newest);
+    }
+    let missing = || io::Error::other("this host has not received its storage key yet; try again");
+    let passphrase = request.encrypt.then(|| newest.ok_or_else(missing)).transpose()?;
+    if request.drives.is_empty() {
+        return engine.format_within(passphrase);
+    }
+    engine.check_can_format(passphrases)?;
+    engine.format(&make_empty()?, request.redundancy(), passphrase)
 }
 
 /// A pool's volumes with the devices on top of them.

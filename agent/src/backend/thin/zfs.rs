@@ -12,12 +12,16 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::storage::drive::Redundancy;
 use uuid::Uuid;
 
-use super::engine::{self, Labels, ThinEngine, ThinListing, ThinStep, ThinVolume};
+use super::engine::{
+    self, LOCKED, Labels, PoolPassphrase, ThinEngine, ThinListing, ThinStep, ThinVolume,
+};
 use crate::backend::helper;
 
 const PACKAGE: &str = "zfsutils-linux";
 const LABELS: &str = "novacron:labels";
 const OWNER: &str = "novacron:host";
+/// Marks a dataset whose key is a [`PoolPassphrase`]. Its descendants inherit the mark.
+const ENCRYPTED: &str = "novacron:encrypted";
 /// The default since OpenZFS 2.2. A fixed value gives a disk the same size on every host.
 const BLOCK_SIZE: ByteCount = ByteCount(16 << 10);
 /// Time allowed for udev to link a device, or to close one that it is examining.
@@ -100,6 +104,16 @@ impl Zfs {
         }
     }
 
+    /// Returns the encryption root if NovaCron has the dataset's key, and whether that key is loaded.
+    fn encryption(&self) -> io::Result<Option<(String, bool)>> {
+        let fields = format!("{ENCRYPTED},encryptionroot,keystatus");
+        let row = zfs(&["list", "-H", "-o", &fields, &self.dataset])?;
+        Ok(match Vec::from_iter(row.split_whitespace())[..] {
+            ["on", root, status] if root != "-" => Some((root.to_owned(), status == "available")),
+            _ => None,
+        })
+    }
+
     fn clone_volume(&self, from: &str, name: &str, options: &[String]) -> io::Result<()> {
         let snapshot = format!("{}@novacron.{}", self.path(from), Uuid::new_v4().simple());
         zfs(&["snapshot", &snapshot])?;
@@ -145,6 +159,19 @@ impl ThinEngine for Zfs {
         format!("zfs inherit {OWNER} {}", self.dataset)
     }
 
+    fn unlock(&self, passphrases: &[PoolPassphrase]) -> io::Result<()> {
+        load_module()?;
+        let Some((root, false)) = self.encryption()? else { return Ok(()) };
+        for passphrase in passphrases.iter().rev() {
+            let mut command = Command::new("zfs");
+            command.args(["load-key", &root]);
+            if helper::feed(PACKAGE, &mut command, passphrase.as_bytes())?.status.success() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     fn list(&self) -> io::Result<ThinListing> {
         load_module()?;
         let fields = format!("name,type,used,available,volsize,referenced,{LABELS}");
@@ -154,6 +181,10 @@ impl ThinEngine for Zfs {
         let owner =
             zfs(&["get", "-H", "-s", "local,received", "-o", "value", OWNER, &self.dataset])?;
         let mut listing = self.parse(&table, &owner)?;
+        listing.is_encrypted = match self.encryption()? {
+            Some((root, false)) => return Err(io::Error::other(format!("{root} {LOCKED}"))),
+            found => found.is_some(),
+        };
         // ZFS frees a removed volume in the background. The trash must not evict more meanwhile.
         let freeing =
             run(Command::new("zpool").args(["get", "-Hpovalue", "freeing", self.zpool()]))?;
@@ -193,7 +224,7 @@ impl ThinEngine for Zfs {
         }
     }
 
-    fn check_can_format(&self) -> io::Result<()> {
+    fn check_can_format(&self, _passphrases: &[PoolPassphrase]) -> io::Result<()> {
         load_module()?;
         match self.is_imported()? {
             true => Err(io::Error::other(format!("the ZFS pool {} exists already", self.zpool()))),
@@ -201,7 +232,12 @@ impl ThinEngine for Zfs {
         }
     }
 
-    fn format(&self, drives: &[(String, ByteCount)], redundancy: Redundancy) -> io::Result<()> {
+    fn format(
+        &self,
+        drives: &[(String, ByteCount)],
+        redundancy: Redundancy,
+        passphrase: Option<&PoolPassphrase>,
+    ) -> io::Result<()> {
         let (kind, width) = match redundancy {
             Redundancy::None => (None, 1),
             Redundancy::Mirror => (Some("mirror"), 2),
@@ -210,22 +246,33 @@ impl ThinEngine for Zfs {
         };
         let mut command = Command::new("zpool");
         // Many drives with sectors of 4 KiB claim to have smaller ones.
-        command.args([
-            "create",
-            "-m",
-            "none",
-            "-o",
-            "ashift=12",
-            "-O",
-            "compression=lz4",
-            self.zpool(),
-        ]);
+        command.args(["create", "-m", "none", "-o", "ashift=12", "-O", "compression=lz4"]);
+        command.args(encryption_options("-O", passphrase)).arg(self.zpool());
         for group in drives.chunks(width) {
             command.args(kind).args(group.iter().map(|(path, _)| stable_path(path)));
         }
-        run(&mut command)?;
+        create(&mut command, passphrase)?;
         zfs(&["create", "-p", &self.dataset]).map(drop)
     }
+
+    fn format_within(&self, passphrase: Option<&PoolPassphrase>) -> io::Result<()> {
+        load_module()?;
+        let mut command = Command::new("zfs");
+        command.args(["create", "-omountpoint=none"]).args(encryption_options("-o", passphrase));
+        create(command.arg(&self.dataset), passphrase)
+    }
+}
+
+/// Runs a command that makes a dataset, and that may have [`encryption_options`].
+fn create(command: &mut Command, passphrase: Option<&PoolPassphrase>) -> io::Result<()> {
+    let input = passphrase.map(PoolPassphrase::as_bytes).unwrap_or_default();
+    novacron_process::stdout(helper::feed(PACKAGE, command, input)?).map(drop)
+}
+
+fn encryption_options(option: &str, passphrase: Option<&PoolPassphrase>) -> Vec<String> {
+    let properties =
+        ["encryption=on", "keyformat=hex", "keylocation=prompt", &format!("{ENCRYPTED}=on")];
+    properties.iter().filter(|_| passphrase.is_some()).map(|it| format!("{option}{it}")).collect()
 }
 
 fn load_module() -> io::Result<()> {

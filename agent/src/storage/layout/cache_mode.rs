@@ -39,7 +39,8 @@ impl VmFiles {
             return Ok(set);
         }
         // The kernel encrypts in the page cache, and would block QEMU's native I/O to do so.
-        if vm.hardware_version() < HardwareVersion::V2 || encryption::applies_to(vm.id) {
+        let has_encrypted_file = encryption::applies_to(vm.id) && !self.dirs.is_thin(pool);
+        if vm.hardware_version() < HardwareVersion::V2 || has_encrypted_file {
             return Ok(DiskCache::Writeback);
         }
         // The disk may not exist yet, so test another file on its file system.

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use novacron_protocol::storage::encryption::EncryptionReport;
-use novacron_protocol::storage::pool::PoolFeature;
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Name, VmId};
 
@@ -28,15 +27,15 @@ impl VmFiles {
                 dir.display()
             )));
         }
-        match pools_in(vm)
-            .into_iter()
-            .find(|pool| !self.dirs.supports(pool, PoolFeature::Encryption))
-        {
-            Some(pool) if encryption::is_required(vm.id) => Err(StorageError::Refused(format!(
-                "cannot encrypt the VM: pool {pool} is not a local directory"
-            ))),
-            _ => Ok(()),
+        for pool in pools_in(vm).into_iter().filter(|_| encryption::is_required(vm.id)) {
+            // Only a pool that has been checked is known to be encrypted.
+            self.dirs.require(Some(pool))?;
+            if !self.dirs.can_encrypt(pool) {
+                let text = format!("cannot encrypt the VM: pool {pool} is not encrypted");
+                return Err(StorageError::Refused(text));
+            }
         }
+        Ok(())
     }
 
     /// Makes sure that libvirt creates the TPM state of an encrypted VM in an encrypted directory.
@@ -96,7 +95,14 @@ impl VmFiles {
                 };
             }
         }
-        let can_encrypt = |pool: &Name| self.dirs.supports(pool, PoolFeature::Encryption);
+        let can_encrypt = |pool: &Name| self.dirs.can_encrypt(pool);
+        let thin = self.dirs.names().into_iter().filter(|it| self.dirs.is_thin(Some(it)));
+        report.pools.extend(thin.filter(can_encrypt).map(Some));
+        // A replica has no list of its pools.
+        let volumes = self.dirs.sync_disks(|_| true).into_iter().filter(|it| !can_encrypt(&it.0));
+        plain.extend(
+            volumes.filter_map(|(_, it)| it.key.folder.rsplit('/').next()?.parse::<VmId>().ok()),
+        );
         let has_plain_pool = |vm| self.pools_of(vm).is_ok_and(|all| !all.iter().all(can_encrypt));
         report.vms.retain(|vm| !plain.contains(vm) && !has_plain_pool(*vm));
         report

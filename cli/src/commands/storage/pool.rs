@@ -140,6 +140,12 @@ pub(crate) struct FormatArgs {
     /// Destroy the data on the drive with this serial number, or this name if it has none (repeatable)
     #[arg(long, value_name = "SERIAL")]
     erase: Vec<String>,
+    /// Encrypt the pool with the host's key, as a site with encryption always does
+    #[arg(long)]
+    encrypt: bool,
+    /// Add the drives to the volume group of an existing LVM pool, such as to replace a failed one
+    #[arg(long, conflicts_with_all = ["encrypt", "redundancy"])]
+    add: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -264,8 +270,7 @@ fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
         .find(|it| it.message.ends_with(UNFORMATTED))
         .map(|it| it.host.clone())
     {
-        let (drives, redundancy, erase, offered) = Default::default();
-        let request = FormatDrives { pool: name.clone(), drives, redundancy, erase, offered };
+        let request = FormatDrives::new(name.clone());
         let formatted = format_on(client, host.id, pool.view.meta.id, &request).map_err(|error| {
             error.hint(format!("pool {name} is created; finish it with `novacron pool format {name} --host {}`", host.name))
         })?;
@@ -292,17 +297,28 @@ fn create(invocation: &Invocation, args: CreateArgs) -> CliResult {
 }
 
 fn format(invocation: &Invocation, args: FormatArgs) -> CliResult {
-    let (client, FormatArgs { drives, redundancy, erase, .. }) = (invocation.client()?, &args);
-    let pool = resolve::find::<StoragePoolView>(client, &args.pool)?.view.meta;
-    let host = resolve::find::<HostView>(client, &args.host)?.view.meta;
-    let (drives, redundancy, erase) = (drives.clone(), *redundancy, erase.clone());
-    let body =
-        FormatDrives { pool: pool.name.clone(), drives, redundancy, erase, offered: Vec::new() };
+    let (client, FormatArgs { pool, host, drives, redundancy, erase, encrypt, add }) =
+        (invocation.client()?, args);
+    let pool = resolve::find::<StoragePoolView>(client, &pool)?.view.meta;
+    let host = resolve::find::<HostView>(client, &host)?.view.meta;
+    let body = FormatDrives {
+        drives,
+        redundancy,
+        erase,
+        encrypt,
+        add,
+        ..FormatDrives::new(pool.name.clone())
+    };
     let found = format_on(client, host.id, pool.id, &body)?;
     let (pool, host, redundancy) = (pool.name, host.name, body.redundancy());
-    let text = match found.view.spec.backend.is_san() {
-        true => format!("pool {pool} is formatted\n"),
-        false => format!("host {host} has pool {pool}, with redundancy {redundancy}\n"),
+    let text = match &found.view.spec.backend {
+        PoolBackend::LvmThin { volume_group, .. } if add => {
+            format!("the drives are in the volume group {volume_group} of host {host}\n")
+        }
+        backend if backend.is_san() || body.drives.is_empty() => {
+            format!("pool {pool} is formatted\n")
+        }
+        _ => format!("host {host} has pool {pool}, with redundancy {redundancy}\n"),
     };
     invocation.output.print(&found.value, text)
 }
@@ -411,6 +427,10 @@ fn show(invocation: &Invocation, pool: &StoragePoolView) -> String {
         .push("cache", Cell::new(<&str>::from(spec.cache)))
         .push("allocated", Cell::new(pool.allocated))
         .push("capacity", Cell::new(pool.capacity));
+    if pool.hosts_encrypting > 0 {
+        let text = format!("available on {} of {} hosts", pool.hosts_encrypting, pool.hosts);
+        fields.push("encryption", Cell::new(text));
+    }
     if let Some(export) = &spec.nfs {
         fields.push("NFS export", Cell::new(&export.source));
     }

@@ -20,7 +20,7 @@ impl Transaction<'_> {
             let hosts = vm.hosts().chain(vm.status.replicas.iter().map(|it| it.host));
             hosts
                 .filter_map(|id| self.host(id))
-                .try_for_each(|host| check_can_encrypt(vm, host))?;
+                .try_for_each(|host| self.check_can_encrypt(vm, host))?;
         }
         self.resend_desired(self.resources.hosts.ids());
         Ok(())
@@ -42,17 +42,15 @@ impl Transaction<'_> {
 
     pub(crate) fn check_can_encrypt_all(&self, host: &Host) -> Result<(), Rejection> {
         let mut vms = self.vms_on(host.meta.id).chain(self.replicas_on(host.meta.id));
-        vms.try_for_each(|vm| check_can_encrypt(vm, host))
+        vms.try_for_each(|vm| self.check_can_encrypt(vm, host))
     }
-}
 
-fn check_can_encrypt(vm: &Vm, host: &Host) -> Result<(), Rejection> {
-    match host.unencryptable_pools(vm).next() {
-        Some(pool) => Err(conflict!(
-            "cannot encrypt {vm}: {} of {host} is not on a local ext4 file system with the feature `encrypt`, \
-             which `tune2fs -O encrypt DEVICE` enables",
-            pool.map_or("the default directory".to_owned(), |pool| format!("pool {pool}"))
-        )),
-        None => Ok(()),
+    fn check_can_encrypt(&self, vm: &Vm, host: &Host) -> Result<(), Rejection> {
+        match host.unencryptable_pools(vm).next() {
+            Some(pool) => {
+                Err(conflict!("cannot encrypt {vm} on {host}: {}", self.encryption_obstacle(pool)))
+            }
+            None => Ok(()),
+        }
     }
 }

@@ -36,8 +36,8 @@ pub enum FilterReason {
     ShuttingDown,
     #[error("it is reserved for other projects")]
     OtherProjects,
-    #[error("the VM must be encrypted, which needs a local ext4 file system with the feature `encrypt`{}", in_pool(.0))]
-    CannotEncrypt(Option<Name>),
+    #[error("the VM must be encrypted, but {0}")]
+    CannotEncrypt(String),
     #[error("it is a witness host")]
     WitnessHost,
     #[error("its agent has not reported an inventory")]
@@ -339,7 +339,7 @@ pub(crate) fn reasons_against_growth(
 
 fn encryption_conflict(state: &State, vm: &Vm, host: &Host) -> Option<FilterReason> {
     let pool = state.lacks_encryption(vm, host).then(|| host.unencryptable_pools(vm).next())??;
-    Some(FilterReason::CannotEncrypt(pool.cloned()))
+    Some(FilterReason::CannotEncrypt(state.encryption_obstacle(pool)))
 }
 
 /// Checks N+1 capacity only if nothing else excludes a host, because it examines other hosts too.

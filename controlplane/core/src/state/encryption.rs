@@ -111,7 +111,8 @@ impl State {
             && host.unencryptable_pools(vm).next().is_some()
     }
 
-    pub(crate) fn site_encryption(&self, host: &Host) -> SiteEncryption {
+    /// The policy of the site of `host`. None applies to a cloud host.
+    pub fn site_encryption(&self, host: &Host) -> SiteEncryption {
         let site = self.site(host.site_name()).filter(|_| host.cloud().is_none());
         site.map(|it| it.spec.encryption).unwrap_or_default()
     }
@@ -135,11 +136,32 @@ impl State {
         );
         let policy = self.site_encryption(host);
         let is_strict = policy == SiteEncryption::Strict;
-        // The pools of a reinstalled host can hold files from a policy that has ended.
-        let may_lack_keys =
-            self.storage_keys.master.is_some() && self.rejoined.contains_key(&host.meta.id);
+        // The pools of a reinstalled host can hold files from a policy that has ended, and an LVM or
+        // ZFS pool can be encrypted without any.
+        let may_lack_keys = self.storage_keys.master.is_some()
+            && (self.rejoined.contains_key(&host.meta.id)
+                || host.status.pools.keys().any(|it| self.is_made_of_drives(Some(it))));
         (policy != SiteEncryption::Off || !vms.is_empty() || may_lack_keys)
             .then(|| Box::new(DesiredEncryption { vms, is_strict, ..DesiredEncryption::default() }))
+    }
+
+    /// Says why a host cannot encrypt files in `pool`, and how to change that.
+    pub(crate) fn encryption_obstacle(&self, pool: Option<&Name>) -> String {
+        match pool {
+            Some(name) if self.is_shared_pool(pool) => format!("pool {name} is shared"),
+            Some(name) if self.is_made_of_drives(pool) => {
+                format!("pool {name} was not made with `pool format --encrypt`")
+            }
+            _ => format!(
+                "{} is not on an ext4 file system with the feature `encrypt`, which `tune2fs -O encrypt DEVICE` enables",
+                pool.map_or("the default directory".to_owned(), |name| format!("pool {name}"))
+            ),
+        }
+    }
+
+    fn is_made_of_drives(&self, pool: Option<&Name>) -> bool {
+        pool.and_then(|it| self.pool(it))
+            .is_some_and(|it| it.spec.settings.backend.is_made_of_drives())
     }
 
     /// The replica of a peer cluster's VM belongs to the project of its recovery plan.

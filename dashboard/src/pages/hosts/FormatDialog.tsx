@@ -24,6 +24,11 @@ export function FormatDialog({ host, drives, onDone, onClose }: Props) {
   const [picked, setPicked] = useState<string>();
   const pool = picked ?? pools[0]?.name ?? "";
   const isSan = pools.some((it) => it.name === pool && SAN.includes(it.spec.backend.kind));
+  const isLvm = pools.some((it) => it.name === pool && it.spec.backend.kind === "lvm-thin");
+  const [wantsEncryption, setWantsEncryption] = useState(false);
+  const [wantsAddition, setWantsAddition] = useState(false);
+  const add = isLvm && wantsAddition;
+  const isNew = !isSan && !add;
   const [lun, setLun] = useState("");
   const [redundancy, setRedundancy] = useState("");
   // The chosen drives, each with the text that confirms the loss of its data.
@@ -37,7 +42,9 @@ export function FormatDialog({ host, drives, onDone, onClose }: Props) {
     const body = {
       pool,
       drives: isSan ? [] : Object.keys(chosen),
-      redundancy: (redundancy || null) as Schema<"Redundancy"> | null,
+      redundancy: ((isNew && redundancy) || null) as Schema<"Redundancy"> | null,
+      encrypt: isNew && wantsEncryption,
+      add,
       erase: (isSan ? [lun] : Object.values(chosen)).filter(Boolean),
     };
     const params = { path: { host: host.id } };
@@ -87,10 +94,26 @@ export function FormatDialog({ host, drives, onDone, onClose }: Props) {
           )}
         </Fragment>
       ))}
+      {isLvm && (
+        <CheckboxField
+          label="Add to the existing pool"
+          hint="For example, to replace a drive that has failed"
+          value={wantsAddition}
+          onChange={setWantsAddition}
+        />
+      )}
+      {isNew && (
+        <CheckboxField
+          label="Encrypt the pool"
+          hint="Encrypted VMs need this. A site that encrypts its VMs always does it."
+          value={wantsEncryption}
+          onChange={setWantsEncryption}
+        />
+      )}
       <SelectField
         label="Redundancy"
         name="/redundancy"
-        disabled={isSan}
+        disabled={!isNew}
         options={Object.entries(REDUNDANCIES).map(([value, label]) => ({ value, label }))}
         value={redundancy}
         onChange={setRedundancy}

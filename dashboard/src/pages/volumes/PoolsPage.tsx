@@ -97,6 +97,12 @@ export default function PoolsPage() {
             secondary: true,
             cell: (it) => `${it.hosts_ready} of ${it.hosts}`,
           },
+          {
+            header: "Encryption",
+            width: 110,
+            secondary: true,
+            cell: (it) => (it.hosts_encrypting ? `${it.hosts_encrypting} of ${it.hosts}` : "No"),
+          },
           { header: "VMs", width: 70, align: "end", secondary: true, cell: (it) => it.vms },
           {
             header: "Allocated",

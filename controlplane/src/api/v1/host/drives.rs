@@ -2,6 +2,7 @@
 
 use novacron_api::ProblemCode;
 use novacron_protocol::storage::drive::{FormatDrives, HostDrives};
+use novacron_protocol::storage::encryption::SiteEncryption;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 
 use crate::api::find;
@@ -40,12 +41,6 @@ pub(crate) async fn format(
 ) -> ApiResult {
     let state = ctx.read_latest().await?.state;
     let host = find::host(&state, &ctx.target)?;
-    let is_san = state.pool(&request.pool).is_some_and(|it| it.spec.settings.backend.is_san());
-    if let Some((field, message)) =
-        request.first_error().filter(|_| !is_san || !request.drives.is_empty())
-    {
-        return Err(ApiError::invalid(&format!("/{field}"), message));
-    }
     let Some(pool) = state.pool(&request.pool) else {
         return Err(ApiError::invalid("/pool", format!("there is no pool {}", request.pool)));
     };
@@ -54,13 +49,20 @@ pub(crate) async fn format(
         let message = format!("{pool} cannot be made from drives: its type is {}", backend.kind());
         return Err(ApiError::invalid("/pool", message));
     }
+    if let Some((field, message)) = request.first_error(backend) {
+        return Err(ApiError::invalid(&format!("/{field}"), message));
+    }
     if host.pool_health(&request.pool).is_none() {
         let detail = format!("cannot format drives for {pool}: {host} does not have that pool");
         let hint = "check the pool's site and host labels";
         return Err(ApiError::new(ProblemCode::Conflict, detail).hint(hint));
     }
-    let offered = host.spec.devices.iter().filter_map(|it| it.source.drive());
-    request.offered = offered.map(str::to_owned).collect();
+    request.offered = host.offered_drives();
+    request.encrypt |=
+        backend.is_made_of_drives() && state.site_encryption(host) != SiteEncryption::Off;
+    if request.encrypt && state.storage_master_key().is_none() {
+        Box::pin(ctx.api.keyring.create_storage_key()).await?;
+    }
     match ctx.call_host(host.meta.id, &CallRequest::FormatDrives(Box::new(request))).await? {
         CallResponse::Done => Ok(ApiResponse::empty()),
         other => Err(unexpected_response(&other)),

@@ -60,6 +60,9 @@ impl ApiKind for StoragePoolSpec {
             manager: state.pool_manager(pool).map(view::host_ref),
             hosts: hosts_ready + unready().count(),
             hosts_ready,
+            hosts_encrypting: (state.pool_hosts(pool, PoolHealth::Ready))
+                .filter(|host| host.can_encrypt(Some(&pool.meta.name)))
+                .count(),
             problems: problems.collect(),
         }
     }
