@@ -128,6 +128,44 @@ test("an LVM pool is created, and offered for a host's drives", { tag: "@long" }
   await admin.goto("/hosts/h1/drives");
   await admin.getByRole("button", { name: "Format for a pool" }).click();
   await expect(dialog.getByLabel("Pool", { exact: true })).toHaveValue("thin");
+  await expect(dialog.getByLabel("Encrypt the pool")).toBeVisible();
+  await dialog.getByLabel("Add to the existing pool").check();
+  await expect(dialog.getByLabel("Encrypt the pool")).toBeHidden();
   await admin.goto("/pools");
   await remove(admin, "pool", "thin");
+});
+
+test("an iSCSI pool is created, and edited without its password", { tag: "@long" }, async ({
+  admin,
+  fleet,
+  errors,
+}) => {
+  errors.allow(/status of 422/);
+  const dialog = admin.getByRole("dialog");
+  const field = (label: string) => dialog.getByLabel(label, { exact: true });
+  const save = () => dialog.getByRole("button", { name: "Save" }).click();
+  await admin.goto("/pools");
+  await admin.getByRole("button", { name: "Create pool" }).click();
+  await field("Name").fill("san");
+  await field("Type").selectOption("iscsi");
+  await field("Portals").fill("san.example.com");
+  await field("Target").fill("iqn.2027-01.com.example:vms");
+  await field("LUN").fill("3");
+  await field("CHAP user").fill("novacron");
+  await field("CHAP password").fill("correct-horse-1");
+  // No host has this label, so the machine that runs the test logs in nowhere.
+  await field("Host labels").fill("san=none");
+  await save();
+  await expect(field("Portals")).toHaveAttribute("aria-invalid", "true");
+  await field("Portals").fill("192.0.2.10");
+  await save();
+  await admin.getByRole("button", { name: "Actions for san" }).click();
+  await admin.getByRole("menuitem", { name: "Edit" }).click();
+  await expect(field("Target")).toBeDisabled();
+  await field("Portals").fill("192.0.2.10, 192.0.2.11");
+  await save();
+  await expect(dialog).toBeHidden();
+  const { backend } = JSON.parse(await fleet.cli("-o json pool show san")).spec;
+  expect(backend).toMatchObject({ portals: ["192.0.2.10", "192.0.2.11"], lun: 3 });
+  await remove(admin, "pool", "san");
 });
