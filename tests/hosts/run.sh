@@ -1,7 +1,7 @@
 #!/bin/bash
 # Tests the packages in target/debian, or in PACKAGES, on stock Debian hosts. Arguments go to pytest.
 set -euo pipefail
-[ "$(id -u)" = 0 ] || exec sudo --preserve-env=PACKAGES "$0" "$@"
+[ "$(id -u)" = 0 ] || exec sudo --preserve-env=PACKAGES,NOVACRON_SEED,NOVACRON_STEPS "$0" "$@"
 cd "$(dirname "$0")/../.."
 export PATH=$PATH:/usr/sbin PYTHONDONTWRITEBYTECODE=1
 

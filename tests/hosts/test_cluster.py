@@ -6,6 +6,7 @@ import pytest
 
 from fleet import DATA_DISK, LEASE_S, Fleet
 from machine import OUTSIDE, ROOT, wait_for
+from model import VM, DiskModel
 
 
 @pytest.fixture(scope="module")
@@ -14,7 +15,8 @@ def fleet():
         hosts = [fleet.boot("trixie"), fleet.boot("trixie")]
         fleet.start_member()
         fleet.cli(f"site create default --lease {LEASE_S}s")
-        list(threads.map(lambda host: fleet.join(host, 'watchdog = "/dev/watchdog0"'), hosts))
+        list(threads.map(lambda host: fleet.join(host, 'watchdog = "/dev/watchdog0"', can_encrypt=True), hosts))
+        fleet.cli(f"repository create default {fleet.work}/backups --default")
         yield fleet
 
 
@@ -35,28 +37,34 @@ def test_vxlan_and_vlan_connect_guests_and_security_groups_filter_them(fleet):
         assert fleet.guest("web", f"echo hello | nc -w 20 {address} 7") == "hello"
 
 
-def test_guest_migrates_on_nfs(fleet):
+def test_random_operations_keep_the_data_in_a_directory(fleet):
+    for host in fleet.hosts:
+        host.run("mkdir /srv/local")
+    fleet.cli("pool create local --dir /srv/local")
+    wait_for("the pool", lambda: fleet.json("pool show local")["hosts_encrypting"] == len(fleet.hosts))
+    DiskModel(fleet, "local", can_encrypt=True).run()
+
+
+def test_random_operations_keep_the_data_on_nfs(fleet):
     fleet.serve_nfs()
     # Not version 4.2: see findings/ganesha-read-plus.sh.
     for host in fleet.hosts:
         host.run(f"echo '{OUTSIDE}:/pool /nas nfs vers=4.1,hard,_netdev,nofail 0 0' >>/etc/fstab; mkdir /nas; mount /nas")
     fleet.cli("pool create nas --shared /nas")
     wait_for("the pool", lambda: fleet.json("pool show nas")["state"] == "ready")
-    fleet.create("db", "--pool nas")
-    fleet.migrate("db")
+    DiskModel(fleet, "nas").run()
 
 
-def test_guest_migrates_on_ceph(fleet):
+def test_random_operations_keep_the_data_on_ceph(fleet):
     key = fleet.work / "ceph/key"
     fleet.serve("ceph", ROOT / "tests/scripts/lab/ceph.sh", key.parent, OUTSIDE)
     wait_for("Ceph", key.exists)
     fleet.cli(f"pool create ceph --rbd vms --monitor {OUTSIDE} --user novacron --key-file {key}")
     wait_for("the pool", lambda: fleet.json("pool show ceph")["state"] == "ready")
-    fleet.create("db", "--pool ceph")
-    fleet.migrate("db")
-    fleet.cli("vm delete db")
+    DiskModel(fleet, "ceph").run()
+    fleet.cli(f"vm delete {VM}")
     # Checking the pool would slow down the emulated hosts in the remaining tests.
-    wait_for("the pool's removal", lambda: fleet.cli("pool delete ceph"))
+    wait_for("the pool's removal", lambda: fleet.cli("trash purge --all >/dev/null; echo") or fleet.cli("pool delete ceph"))
 
 
 def test_shutdown_migrates_one_guest_and_replicates_the_last_writes_of_another(fleet):

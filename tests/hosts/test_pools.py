@@ -7,18 +7,19 @@ import pytest
 
 from fleet import DATA_DEVICE, Fleet
 from machine import ROOT, CommandError, run, wait_for
+from model import DiskModel
 
 #: The size of each drive in MiB, by serial number.
 DRIVES = {"lvm1": 512, "lvm2": 512, "zfs1": 512, "zfs2": 512, "zfs3": 512, "spare": 256, "tiny": 64}
-#: Neither LVM nor ZFS can make a volume of exactly this size.
-ODD_DISK = 'disks = [{{ name = "data", size = "4100KiB", pool = "{}" }}]\n'
 ON_H1 = "--host-label name=h1"
+MARKER = "confidential-7f3a9c"
 
 
 @pytest.fixture(scope="module", params=["trixie", "bookworm"])
 def fleet(request):
     with Fleet(f"pools-{request.param}") as fleet, ThreadPoolExecutor() as threads:
-        fleet.has_zfs = request.param == "trixie"
+        fleet.has_zfs = fleet.is_encrypted = request.param == "trixie"
+        encrypt = "--encrypt" * fleet.is_encrypted
         for number in range(2 if fleet.has_zfs else 1):
             devices = ""
             for serial, mib in DRIVES.items():
@@ -28,18 +29,17 @@ def fleet(request):
             fleet.boot(request.param, devices=devices)
         fleet.start_member()
         # The default reserve is larger than these pools.
-        list(threads.map(lambda host: fleet.join(host, '[reserve]\ndisk = "0MiB"'), fleet.hosts))
-        fleet.hosts[0].run("mkdir -p /srv/backups")
-        fleet.cli("repository create local /srv/backups --host h1 --default")
+        list(threads.map(lambda host: fleet.join(host, '[reserve]\ndisk = "0MiB"', can_encrypt=True), fleet.hosts))
+        fleet.cli(f"repository create default {fleet.work}/backups --default")
         assert "pool format" in fleet.cli("pool create lvm --lvm-thin my-vg/data")
         wait_for("the cause", lambda: 'Volume group "my-vg" not found' in fleet.cli("pool show lvm"))
-        fleet.cli("pool format lvm --host h1 --drive lvm1 --drive lvm2")
+        fleet.cli(f"pool format lvm --host h1 --drive lvm1 --drive lvm2 {encrypt}")
         if fleet.has_zfs:
             fleet.hosts[0].run("systemctl enable zfs.target")
             fleet.cli("pool create zfs --zfs tank/vms")
             formats = ["lvm --host h2 --drive lvm1", "zfs --host h1 --drive zfs1 --drive zfs2 --drive zfs3",
                        "zfs --host h2 --drive zfs1 --drive zfs2"]
-            list(threads.map(lambda options: fleet.cli(f"pool format {options}"), formats))
+            list(threads.map(lambda options: fleet.cli(f"pool format {options} {encrypt}"), formats))
         yield fleet
 
 
@@ -70,47 +70,11 @@ def test_backend_conforms(fleet, pool):
     host.run(f"{setup}; chmod +x conformance; ./conformance '{json.dumps(backend)}'; {cleanup}")
 
 
-def test_disks_keep_their_data_through_snapshots_clones_backups_and_the_trash(fleet, pool):
-    fleet.create("db", f"--pool {pool} {ON_H1}", ODD_DISK.format(pool))
-    old, full = fleet.write("db"), fleet.back_up("db")
-    fleet.cli("vm snapshot create db old")
-    new, incremental = fleet.write("db"), fleet.back_up("db")
-    assert incremental["statistics"]["read"] < full["statistics"]["read"]
-    fleet.cli("vm snapshot create db new")
-    fleet.cli("vm clone db twin")
-    assert fleet.read("twin") == new
-    fleet.cli("vm disk resize twin data 9MiB")
-    wait_for("the larger disk", lambda: int(fleet.guest("twin", f"blockdev --getsize64 {DATA_DEVICE}")) >= 9 << 20)
-    fleet.cli("vm delete twin")
-
-    fleet.cli("vm snapshot revert db old")
-    assert fleet.read("db") == old
-    fleet.cli("vm delete db")
-    [entry] = wait_for("the trash", lambda: [it for it in fleet.json("trash list") if it["name"] == "db" and pool in it["pools"]])
-    fleet.cli(f"trash restore {entry['id']}")
-    fleet.cli("vm snapshot revert db new")
-    fleet.cli("vm start db")
-    assert fleet.read("db") == new
-
-    fleet.cli("vm stop db --force")
-    fleet.cli(f"backup restore {full['name']} --in-place --start")
-    assert fleet.read("db") == old
+def test_random_operations_keep_the_data(fleet, pool):
+    other = "zfs" if pool == "lvm" and fleet.has_zfs else "-"
+    DiskModel(fleet, pool, other=other, can_encrypt=fleet.is_encrypted, snapshots_migrate=False).run()
     with pytest.raises(CommandError, match="cannot be replicated"):
         fleet.cli(f"vm create copy --image small --pool {pool} --replicate 1h")
-
-
-def test_running_guest_moves_between_pool_types_and_hosts(fleet):
-    fleet.create("db", spec=ODD_DISK.replace(', pool = "{}"', "").format())
-    boot, checksums = fleet.boot_id("db"), "echo 3 >/proc/sys/vm/drop_caches; md5sum /disk/data /disk/filler"
-    checksums += f"; head -c 4198400 {DATA_DEVICE} | md5sum"
-    for option in ["--pool zfs"] * fleet.has_zfs + ["--pool lvm", "--pool=-"]:
-        fleet.write("db")
-        data = fleet.guest("db", checksums)
-        fleet.cli(f"vm migrate db {option}")
-        assert (fleet.boot_id("db"), fleet.guest("db", checksums)) == (boot, data)
-        # At the end, the disks are files that are larger than their spec says.
-        if len(fleet.hosts) > 1:
-            fleet.migrate("db")
 
 
 def test_snapshots_stop_a_migration_that_would_lose_them(fleet):
@@ -165,6 +129,14 @@ def test_exported_zfs_pool_is_not_offered_for_erasure(fleet):
     fleet.cli("vm delete db")
     wait_for("the trash", lambda: [fleet.cli(f"trash purge {it['id']}") for it in fleet.json("trash list") if "old" in it["pools"]])
     wait_for("the deletion", lambda: fleet.cli("pool delete old"))
+
+    # A dataset in a ZFS pool that the host has already.
+    fleet.cli(f"pool create within --zfs old/secret {ON_H1}")
+    fleet.cli("pool format within --host h1 --encrypt")
+    wait_for("the report", lambda: fleet.json("pool show within")["hosts_encrypting"] == 1)
+    host.run("zfs unload-key old/secret; systemctl restart novacron-agent")
+    wait_for("the key", lambda: host.run("zfs get -Hovalue keystatus old/secret") == "available")
+    fleet.cli("pool delete within")
     host.run(f"zpool destroy old; wipefs --all {spare}1 {spare}")
 
 
@@ -197,15 +169,19 @@ def test_power_cut_with_a_lost_drive_keeps_the_data_and_activates_nothing_of_a_g
         fleet.create(pool, f"--pool {pool} {ON_H1}", f"disks = [{disks}]\n")
         for name in ("group", "array"):
             host.run(f"dd if=/tmp/{name} of={device_of(fleet, pool, 'data' + name)} conv=fsync")
+        fleet.guest(pool, f"echo {MARKER} >/disk/marker; sync")
     data = {pool: fleet.write(pool) for pool in pools}
     # A revert was cut off between removing the disk and renaming its successor.
     fleet.cli("vm disk attach lvm data --size 4MiB --pool lvm")
     wait_for("the disk", lambda: fleet.guest("lvm", f"ls {DATA_DEVICE}").startswith("/dev"))
     fleet.cli("vm snapshot create lvm before")
     data["lvm"], name = fleet.write("lvm"), device_of(fleet, "lvm", "datadata").rpartition("/")[2]
-    [volume] = [it for it in host.run("lvs --noheadings -o lv_full_name").split() if it.endswith(f"/{name}")]
+    volume = f"my-vg/data.{name}"
     host.run(f"systemctl kill --signal=STOP novacron-agent; lvrename {volume} {volume}.next; sync")
     host.cut_power()
+    for serial in ("lvm1", "zfs1", "zfs2", "zfs3"):
+        is_readable = MARKER.encode() in (fleet.work / f"{serial}-0").read_bytes()
+        assert is_readable == (serial == "lvm1" and not fleet.is_encrypted), serial
     for serial in ("lvm2", "zfs2"):
         with (fleet.work / f"{serial}-0").open("wb") as content:
             content.truncate(DRIVES[serial] << 20)
@@ -220,3 +196,9 @@ def test_power_cut_with_a_lost_drive_keeps_the_data_and_activates_nothing_of_a_g
     fleet.cli("host disks h1")
     for array in ["my--vg-data_tdata"] + ["tank"] * fleet.has_zfs:
         wait_for("the condition", lambda: f"array {array} is degraded" in fleet.cli("doctor || true"))
+
+    fleet.cli("pool format lvm --host h1 --drive lvm2 --add")
+    host.run("for it in tmeta tdata; do lvconvert --repair --yes my-vg/data_$it; done; vgreduce --removemissing --force my-vg")
+    wait_for("the repair", lambda: fleet.cli("host disks h1") and "my--vg-data_tdata is degraded" not in fleet.cli("doctor || true"))
+    fleet.cli("vm snapshot revert lvm before")
+    assert fleet.json("pool show lvm")["hosts_encrypting"] == len(fleet.hosts) * fleet.is_encrypted

@@ -9,6 +9,7 @@ import pytest
 from counter import Counter
 from fleet import DATA_DEVICE, LEASE_S, Fleet
 from machine import ROOT, CommandError, run, wait_for
+from model import DiskModel
 from san import IscsiTarget, NvmeTarget, cut
 
 DATA_DISK = 'disks = [{ name = "data", size = "8MiB", pool = "san" }]\n'
@@ -35,8 +36,7 @@ def fleet(request):
         fleet.cli(f"pool edit san --key-file {key_file(fleet, target.key)}")
         wait_for("the login", lambda: fleet.cli("pool format san --host h1"))
         await_pool(fleet, "san", len(hosts))
-        hosts[0].run("mkdir -p /srv/backups")
-        fleet.cli("repository create local /srv/backups --host h1 --default")
+        fleet.cli(f"repository create default {fleet.work}/backups --default")
         yield fleet
 
 
@@ -111,15 +111,6 @@ def test_frozen_host_cannot_write_when_it_wakes_and_its_other_guest_goes_on(flee
     await_pool(fleet, "san", 2)
 
 
-def test_running_guest_moves_onto_the_san_and_off_it(fleet):
-    fleet.create("db", spec=DATA_DISK.replace(', pool = "san"', ""))
-    boot = fleet.boot_id("db")
-    for option in ("--pool san", "--pool=-"):
-        data = fleet.write("db")
-        fleet.cli(f"vm migrate db {option}")
-        assert (fleet.boot_id("db"), fleet.read("db")) == (boot, data)
-
-
 def test_volume_that_fills_up_is_extended_and_a_full_pool_is_refused(fleet):
     [host, _] = fleet.hosts
     fleet.create("db", ON_H1, DATA_DISK)
@@ -163,29 +154,5 @@ def test_lun_with_data_is_erased_only_if_it_is_named(fleet):
     assert "novacron" not in host.run("lvs --noheadings 2>/dev/null || true")
 
 
-def test_disks_keep_their_data_through_snapshots_migration_backups_and_the_trash(fleet):
-    fleet.create("web", "--pool san", DATA_DISK)
-    old, full = fleet.write("web"), fleet.back_up("web")
-    fleet.cli("vm snapshot create web old")
-    fleet.write("web")
-    assert fleet.back_up("web")["statistics"]["read"] < full["statistics"]["read"]
-    fleet.cli("vm snapshot create web gone")
-    fleet.migrate("web")
-    fleet.cli("vm snapshot delete web gone")
-    fleet.cli("vm disk resize web data 24MiB")
-    wait_for("the larger disk", lambda: int(fleet.guest("web", f"blockdev --getsize64 {DATA_DEVICE}")) == 24 << 20)
-    new = fleet.write("web")
-    fleet.cli("vm snapshot create web new")
-    fleet.cli("vm clone web twin")
-    assert fleet.read("twin") == new
-    fleet.cli("vm delete twin")
-
-    fleet.cli("vm delete web")
-    [entry] = wait_for("the trash", lambda: [it for it in fleet.json("trash list") if it["name"] == "web"])
-    fleet.cli(f"trash restore {entry['id']}")
-    fleet.cli("vm snapshot revert web new")
-    fleet.cli("vm start web")
-    assert fleet.read("web") == new
-    fleet.cli("vm stop web --force")
-    fleet.cli(f"backup restore {full['name']} --in-place --start")
-    assert fleet.read("web").splitlines()[:2] == old.splitlines()[:2]
+def test_random_operations_keep_the_data(fleet):
+    DiskModel(fleet, "san").run()
