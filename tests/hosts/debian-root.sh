@@ -12,8 +12,7 @@ packages=(libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils ovmf 
 # Unstable is never booted. It only supplies the newest libvirt and QEMU.
 [ "$release" = sid ] || packages+=(linux-image-amd64 systemd-sysv dbus libpam-systemd udev kmod apparmor ifupdown
     openssh-server sudo iputils-ping nfs-common ceph-common qemu-block-extra dpkg-repack ipmitool nut-client tpm2-tools
-    fdisk lvm2 thin-provisioning-tools mdadm smartmontools drbd-utils open-iscsi multipath-tools lvm2-lockd sanlock nvme-cli
-    sg3-utils)
+    fdisk lvm2 thin-provisioning-tools mdadm smartmontools drbd-utils open-iscsi multipath-tools nvme-cli sg3-utils)
 # ZFS is compiled during its installation, so only one release gets it.
 [ "$release" != trixie ] || packages+=(linux-headers-amd64 zfs-dkms zfsutils-linux virtiofsd)
 
