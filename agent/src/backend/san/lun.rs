@@ -75,6 +75,12 @@ impl Lun {
         ids.find(|it| !it.is_empty()).map(|it| it.replace(' ', ""))
     }
 
+    /// Returns a name that tells the device from a copy of it, also while its paths are down.
+    pub(super) fn serial(&self) -> String {
+        let ids = ["dm/uuid", "wwid", "device/wwid"].map(|name| attribute(&self.sysfs(), name));
+        blake3::hash(ids.concat().as_bytes()).to_hex()[..16].to_owned()
+    }
+
     /// Returns the devices that take reservation commands, without those that are known to be down. NVMe
     /// has one for all paths.
     pub(super) fn paths(&self) -> Vec<Self> {

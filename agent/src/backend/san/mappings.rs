@@ -83,9 +83,11 @@ impl Mapping {
     }
 
     fn make_link(&self, link: &Path) -> io::Result<()> {
-        if link.is_symlink() {
+        if fs::read_link(link).is_ok_and(|it| it == self.path()) {
             return Ok(());
         }
+        // It may lead to a LUN that has been replaced by its copy.
+        files::remove(link)?;
         link.parent().map_or(Ok(()), fs::create_dir_all)?;
         symlink(self.path(), link)
     }
@@ -100,7 +102,7 @@ impl Mapping {
 }
 
 impl LocalState {
-    /// Reads the state for the physical volume `id`, which the caller has locked on this host.
+    /// Reads the state for the device `id`, which the caller has locked on this host.
     pub(super) fn load(id: &str) -> io::Result<Self> {
         let file = helper::state_file(id).with_extension("json");
         let state =

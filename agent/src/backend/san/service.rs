@@ -95,7 +95,8 @@ impl SanRequest {
         let _alone = helper::lock(&label.id)?;
         let kept = memory.file.take().filter(|(it, _)| *it == lun);
         let file = kept.map_or_else(|| lun.open(OFlags::RDWR), |(_, file)| Ok(file))?;
-        let mut local = LocalState::load(&label.id)?;
+        // A copy of the LUN has the same label, and must not get the original's guests.
+        let mut local = LocalState::load(&format!("{}-{}", label.id, lun.serial()))?;
         let result = self.run_registered(&lun, &file, &mut local, memory);
         if !matches!(self.action, SanAction::Leave) && result.is_ok() {
             memory.file = Some((lun, file));
