@@ -25,6 +25,7 @@ use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::storage::pool::{DesiredPool, PoolSpace};
 use novacron_protocol::{ByteCount, ObjectId};
 use parking_lot::Mutex;
+use rustix::fs::OFlags;
 use uuid::Uuid;
 
 use self::client::SanPool;
@@ -224,6 +225,12 @@ impl StorageBackend for SanBackend {
 pub(super) fn locate(path: &Path) -> Option<DiskLocation> {
     let (pool, key) = request::parse_link(path)?;
     Some(DiskLocation::Native(Arc::new(SanDisk::new(&SanPool::of(pool), key))))
+}
+
+/// Whether the block `device` holds a SAN pool. Blocks.
+pub(crate) fn holds_pool(device: &Path) -> bool {
+    let file = lun::Lun::of(device).open(OFlags::RDONLY);
+    matches!(file.and_then(|it| volume_group::GroupLabel::read(&it)), Ok(Some(_)))
 }
 
 /// Removes this host's devices of the storage pool `id` in the background, if it is a SAN pool.

@@ -9,7 +9,7 @@ use roxmltree::Document;
 
 use super::connection::Connection;
 use super::{CallError, CallResult};
-use crate::backend::guest_drives;
+use crate::backend::{guest_drives, san};
 use crate::drives::writers;
 use crate::hypervisor::domain_xml::host_devices;
 
@@ -38,6 +38,9 @@ impl Connection {
         let mut taken = Vec::new();
         for drive in host_devices::drives(&document) {
             let device = resolve(drive)?;
+            if san::holds_pool(&device) {
+                return Err(refused(drive, "it holds a SAN pool"));
+            }
             if writers::is_claimed(&device) {
                 return Err(refused(drive, "the host is using it; see `novacron host disks`"));
             }
