@@ -293,8 +293,9 @@ impl VolumeGroup {
         if needed <= free {
             return Ok(());
         }
-        let text =
-            format!("not enough disk space: {needed} is needed, but the pool has {free} left");
+        let text = format!(
+            "not enough disk space: {needed} is needed, but the pool has {free} left; its trash takes space too"
+        );
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 

@@ -178,11 +178,9 @@ impl Transaction<'_> {
             return Err(conflict!("cannot snapshot {vm}: it has no disk"));
         }
         if matches!(action, VmAction::TakeSnapshot(_)) {
-            self.check_room_for(
-                &vm.meta.project,
-                snapshot_usage(vm, 1),
-                &format_args!("a snapshot of {vm}"),
-            )?;
+            let mut added = snapshot_usage(vm, 1);
+            added.disk = added.disk.saturating_sub(self.unused_snapshot_space(vm, 1));
+            self.check_room_for(&vm.meta.project, added, &format_args!("a snapshot of {vm}"))?;
         }
         if *action == VmAction::Start && vm.is_released() {
             self.check_room_to_restart(vm)?;

@@ -319,6 +319,9 @@ pub struct StoredVmStatus {
     /// from one. Only the host knows the snapshots, so these stay until the last is deleted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub snapshot_needs: BTreeSet<ResourceId>,
+    /// The most snapshots that the VM has had while a disk was on a SAN, which keeps their space.
+    #[serde(default, skip_serializing_if = "tagged::is_default")]
+    pub snapshots_reserved: u32,
     /// Replicas of the VM's disks on other hosts.
     pub replicas: ReplicaSet,
     /// The instance group that created the VM and may remove it.
@@ -431,6 +434,7 @@ impl Default for StoredVmStatus {
             detached_size: ByteCount::ZERO,
             held_vcpus: 0,
             snapshot_needs: BTreeSet::new(),
+            snapshots_reserved: 0,
             replicas: ReplicaSet::default(),
             group: None,
             dedicated: Vec::new(),

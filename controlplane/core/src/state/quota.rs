@@ -98,6 +98,7 @@ impl State {
                 };
             if accounting == Accounting::Everything {
                 total = total + snapshot_usage(vm, self.snapshot_count(vm));
+                total.disk += self.unused_snapshot_space(vm, u32::MAX);
                 total.disk += vm.spec.replicate.map_or(ByteCount::ZERO, |_| disk_size(vm));
             }
         }
@@ -121,11 +122,26 @@ impl State {
             let count = self.snapshot_count(vm);
             let surplus = snapshot_usage(vm, u32::from(count == keep + 1));
             usage = usage + snapshot_usage(vm, keep.saturating_sub(count));
-            usage.disk = usage.disk.saturating_sub(surplus.disk);
+            let reserved = self.unused_snapshot_space(vm, (keep + 1).saturating_sub(count));
+            usage.disk = usage.disk.saturating_sub(surplus.disk + reserved);
             usage.objects = usage.objects.saturating_sub(surplus.objects);
         }
         let Excess { resource, limit, .. } = excess(quota, usage, QuotaUsage::default)?;
         Some(format!("it does not fit in the {resource} quota of {project}, which is {limit}"))
+    }
+
+    /// Returns the space that a SAN has kept from deleted snapshots of `vm`, for at most `count` new ones.
+    pub(crate) fn unused_snapshot_space(&self, vm: &Vm, count: u32) -> ByteCount {
+        match vm.status.snapshots_reserved.saturating_sub(self.snapshot_count(vm)).min(count) {
+            0 => ByteCount::ZERO,
+            count => ByteCount(self.size_on_san(vm).0.saturating_mul(count.into())),
+        }
+    }
+
+    /// Returns the virtual size of the disks of `vm` that are in SAN pools.
+    pub(crate) fn size_on_san(&self, vm: &Vm) -> ByteCount {
+        let is_san = |name| self.pool(name).is_some_and(|it| it.spec.settings.backend.is_san());
+        vm.disk_pools().filter(|(pool, _)| pool.is_some_and(is_san)).map(|(_, size)| size).sum()
     }
 
     /// Includes a snapshot that is being taken.

@@ -92,7 +92,10 @@ impl Transaction<'_> {
             self.emit(EventKind::VmObserved, ResourceId::Vm(report.id), message);
         }
         let seen = VmReport::new(report, self.clock);
+        let is_on_san = self.vm(report.id).is_some_and(|vm| self.size_on_san(vm) > ByteCount::ZERO);
         self.update_vm(report.id, |status| {
+            status.snapshots_reserved =
+                if is_on_san { status.snapshots_reserved.max(seen.snapshots) } else { 0 };
             if runs_secure_boot {
                 status.has_secure_boot_keys = Some(true);
             }
