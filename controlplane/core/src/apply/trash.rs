@@ -200,6 +200,10 @@ impl Transaction<'_> {
         let vm = live.or(deleted.map(|deleted| &deleted.vm));
         let is_named = part.name.is_some() || part.is_kept;
         let project = match vm {
+            // A host that keeps a replica by itself does not know the VM's project.
+            Some(vm) if part.name.is_none() && part.project.is_none() => {
+                Some(vm.meta.project.clone())
+            }
             _ if is_named => part.project.clone(),
             Some(vm) => Some(vm.meta.project.clone()),
             None => self.project_for_unknown_owner(),

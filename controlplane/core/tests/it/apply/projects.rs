@@ -9,8 +9,11 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Envelope, RejectionCode};
 use novacron_protocol::identity::project::{ProjectSpec, Quota};
 use novacron_protocol::limits::{VOLUMES_PER_HOST_AND_PROJECT_MAX, VOLUMES_PER_HOST_MAX};
+use novacron_protocol::storage::pool::PoolBackend;
+use novacron_protocol::storage::trash::{TrashKind, TrashListing, TrashPart};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, VmState};
+use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, Digest, ImageId, ObjectId, VcpuCount, VolumeId};
 
 use crate::fixture::{self, Fixture, code, host, id, name, operation, vm};
@@ -78,6 +81,37 @@ fn pool_admits_only_its_projects_and_kept_disks_stay_in_the_quota() {
     lab.report(2, VmState::Absent, "").unwrap();
     let usage = lab.state.quota_usage(lab.state.project("shop").unwrap());
     assert_eq!((usage.vms, Some(usage.disk)), (1, disk_quota(2).disk));
+}
+
+#[test]
+fn space_that_a_san_keeps_from_deleted_snapshots_stays_in_the_quota() {
+    let mut lab = lab_with(Quota::default());
+    let device = PoolBackend::SharedDevice { device: "/dev/disk/by-id/a".to_owned() };
+    lab.create_pool("san", device).unwrap();
+    lab.report_pool(host(1), "san", |_, _| {});
+    let mut new = shop_vm(2, "db");
+    new.spec.disks[0].pool = Some(name("san"));
+    in_shop(&mut lab, VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap();
+    let [before, _, after] = [0, 3, 0].map(|snapshots| {
+        let generation = lab.state.vm(vm(2)).unwrap().status.revision;
+        let report =
+            ObservedVm { snapshots, ..ObservedVm::new(vm(2), generation, VmState::Running) };
+        lab.apply(HostCommand::Observe { host: host(1), generation, vms: vec![report] }).unwrap();
+        lab.state.quota_usage(lab.state.project("shop").unwrap()).disk
+    });
+    assert_eq!(after, before + ByteCount::gib(3));
+}
+
+#[test]
+fn replica_that_a_host_keeps_by_itself_belongs_to_the_project_of_its_vm() {
+    let mut lab = lab_with(Quota::default());
+    let part = TrashPart::new(ObjectId::from_uuid(id(9)), TrashKind::Replica);
+    let parts = vec![TrashPart { vm: Some(vm(1)), is_kept: true, ..part }];
+    let mut inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    inventory.trash = vec![TrashListing { pool: None, parts }];
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory }).unwrap();
+    assert_eq!(lab.state.trash().entries().next().unwrap().project, name("shop"));
 }
 
 #[test]
