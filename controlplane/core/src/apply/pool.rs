@@ -136,8 +136,10 @@ impl Transaction<'_> {
             }
             let spec = StoragePoolSpec { settings, key: pool.sealed.clone() };
             let message = format!("pool {} re-registered for the default project only", pool.name);
+            let charged = self.drop_replaced_pool(host, pool);
             let is_new =
                 self.create(&Manifest::new(pool.id, pool.name.clone(), spec), message).is_ok();
+            charged.into_iter().for_each(|vm| self.charge_pools(vm));
             let known = self.resources.pools.get(pool.id);
             if is_new || known.is_some_and(|known| pool.fences && !known.status.fences) {
                 self.update_pool(pool.id, |status| {
@@ -147,6 +149,31 @@ impl Transaction<'_> {
             }
         }
         Ok(Outcome::Host(host))
+    }
+
+    /// Deletes the restored pool with the name of `held`, if that has taken its place since the backup.
+    /// Returns the VMs that had disks in it.
+    fn drop_replaced_pool(&mut self, host: HostId, held: &DesiredPool) -> Vec<VmId> {
+        let Some(restored) = self.pool(&held.name).filter(|it| it.meta.id != held.id).cloned()
+        else {
+            return Vec::new();
+        };
+        // A host that had not used the restored pool may have been away since before it was created.
+        let is_newer =
+            self.host(host).and_then(|it| it.pool_health(&held.name)) == Some(PoolHealth::Ready);
+        let (host, outcome) =
+            (self.host_name(Some(host)), if is_newer { "replaces" } else { "is not" });
+        self.record_difference(&format!(
+            "the pool in {} of host {host} {outcome} {restored}",
+            held.backend
+        ));
+        if !is_newer {
+            return Vec::new();
+        }
+        self.forget_trash(|place| place.pool() == Some(&held.name));
+        self.delete(&restored);
+        self.publish_pool(&held.name);
+        restored.status.vms.keys().copied().collect()
     }
 
     /// Runs after each accepted command.

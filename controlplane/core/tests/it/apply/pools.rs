@@ -223,6 +223,20 @@ fn restore_recovers_a_newer_pool_and_deletes_no_disk_of_a_vm_that_moved() {
 }
 
 #[test]
+fn restore_recovers_a_pool_that_was_made_again_and_ignores_its_predecessor() {
+    let mut before = cluster();
+    let (mut lab, old) =
+        (restored(&before.state), before.state.desired_set(host(2)).unwrap().pools);
+    delete_pool(&mut before).unwrap();
+    before.create_pool("nfs", directory("/mnt/new")).unwrap();
+    let new = before.state.desired_set(host(1)).unwrap().pools;
+    for (host, held) in [(host(1), new), (host(2), old)] {
+        lab.apply(HostCommand::ResyncPools { host, held }).unwrap();
+        assert_eq!(pool(&lab).meta.id, pool(&before).meta.id);
+    }
+}
+
+#[test]
 fn new_hosts_use_a_pool_that_fences_only_after_a_test_of_their_locks() {
     let mut lab = cluster();
     (1..=3).for_each(|n| disconnect(&mut lab, n));
