@@ -34,7 +34,14 @@ impl Transaction<'_> {
         }
         let message =
             format!("{host} is being replaced: missing disks come from their newest copies");
-        for vm in Vec::from_iter(vms().map(|vm| vm.meta.id)) {
+        let is_away = !host.is_connected();
+        for (vm, is_shared) in
+            Vec::from_iter(vms().map(|vm| (vm.meta.id, self.are_disks_shared(vm))))
+        {
+            // After a restore of the control plane, the storage may know a later epoch.
+            if is_shared && is_away && self.last_restore.is_some() {
+                self.raise_epoch(vm);
+            }
             self.update_vm(vm, |status| status.recovers_disks = true);
             // The report on a new revision either ends the request or starts the recovery.
             self.touch(vm);
