@@ -28,6 +28,9 @@ pub fn survey(state: &State, vm: &Vm) -> Option<MissingDisks> {
     if let Some(replica) = vm.status.replicas.complete() {
         let host = state.host_name(Some(replica.host));
         let mut effect = format!("move to host {host} and use the replica of all disks");
+        if vm.spec.is_synchronous() {
+            effect.push_str(", with all later writes until the hosts lost contact");
+        }
         if !vm.misses_all_disks() {
             effect.push_str("; the intact disks stay in the trash");
         }
@@ -49,15 +52,25 @@ pub fn survey(state: &State, vm: &Vm) -> Option<MissingDisks> {
     }
     let effect = format!("give up the data of {}", name_disks(&disks));
     options.push(option(DiskSource::Empty, None, effect, in_plan));
-    options.sort_by_key(|option| Reverse(option.at.map(|at| at.0)));
+    // The time of a synchronous replica is only that of its last connection.
+    let is_synchronous = |from| from == DiskSource::Replica && vm.spec.is_synchronous();
+    options.sort_by_key(|it| Reverse((is_synchronous(it.from), it.at.map(|at| at.0))));
     Some(MissingDisks { disks, options })
 }
 
 /// Returns the copy from which a replaced host's VM recovers without a user's choice. That is the
 /// newest or none, and never one that would take an intact disk back in time.
 pub(crate) fn obvious_source(state: &State, vm: &Vm) -> Option<DiskSource> {
-    let newest = survey(state, vm)?.options.into_iter().next()?;
+    let mut options = survey(state, vm)?.options.into_iter();
+    let newest = options.next()?;
     let is_obvious = match newest.from {
+        // Only the lost host knew whether the replica was current.
+        DiskSource::Replica
+            if vm.spec.is_synchronous()
+                && options.any(|it| it.at.map(|at| at.0) > newest.at.map(|at| at.0)) =>
+        {
+            false
+        }
         // A clock that was ahead makes any replica look newest.
         DiskSource::Replica if newest.at?.0 > state.clock() => false,
         DiskSource::Replica => colocation::colocated(state, vm).iter().all(Vm::misses_all_disks),

@@ -16,6 +16,7 @@ use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::storage::missing::DiskSource::{self, Backup, Empty, Replica};
+use novacron_protocol::storage::pool::PoolBackend;
 use novacron_protocol::storage::replica::{
     ObservedReplica, ReplicaStatus, Replication, ReplicationSide,
 };
@@ -33,9 +34,18 @@ const BOTH: &[&str] = &["system", "data"];
 
 /// The VM `db` runs on h1 with two disks. Its `copies` are made in the given order.
 fn with_copies(copies: &[DiskSource]) -> Fixture {
+    replicated_with_copies(Replication::Every(Millis(900_000)), copies)
+}
+
+fn replicated_with_copies(replication: Replication, copies: &[DiskSource]) -> Fixture {
     let (mut lab, mut spec, size) = (cluster(), *new_vm(1, "db").spec, ByteCount::gib(1));
     spec.disks = BOTH.iter().map(|disk| DataDisk::new(name(disk), size)).collect();
-    spec.replicate = Some(Replication::Every(Millis(900_000)));
+    spec.replicate = Some(replication);
+    if spec.is_synchronous() {
+        lab.create_pool("zfs", PoolBackend::Zfs { dataset: "tank/vms".into() }).unwrap();
+        (1..=2).for_each(|n| lab.offer_pools(n, &[("zfs", 150, 7)]));
+        spec.disks.iter_mut().for_each(|disk| disk.pool = Some(name("zfs")));
+    }
     lab.edit(1, spec, 2).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
@@ -129,6 +139,16 @@ fn replaced_host_takes_the_newest_copy_unless_that_rolls_back_an_intact_disk() {
         assert_eq!(run_leader(&mut lab), None);
         let is_reported = lab.conditions().iter().any(|it| it.starts_with("vm-disks-missing"));
         assert_eq!(is_reported, expected.is_none());
+    }
+}
+
+#[test]
+fn later_backup_is_no_obvious_choice_over_a_synchronous_replica() {
+    for (copies, expected) in [([Backup, Replica], Some(Replica)), ([Replica, Backup], None)] {
+        let mut lab = replicated_with_copies(Replication::Sync, &copies);
+        replace(&mut lab);
+        lose(&mut lab, BOTH);
+        assert_eq!(run_leader(&mut lab), expected, "{copies:?}");
     }
 }
 
