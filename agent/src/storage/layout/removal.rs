@@ -7,6 +7,7 @@
 //! | Taken away, as in a failover | Trash, until purged | Trash, until purged |
 //! | Purged, or migrated away | Deleted | Deleted |
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use novacron_agent_core::disks::{self, Residence};
@@ -18,7 +19,7 @@ use uuid::Uuid;
 
 use super::disks::is_stored_as;
 use super::trashed::{NewEntry, is_incomplete, keep_error};
-use super::{NVRAM, SAVED_SNAPSHOTS, SNAPSHOTS, TPM, VmFiles, is_deleted_with_vm};
+use super::{NVRAM, SAVED_SNAPSHOTS, SNAPSHOTS, TPM, VmFiles, is_deleted_with_vm, pools_in};
 use crate::disk::StorageResult;
 use crate::files::{self, Fsync};
 
@@ -47,6 +48,7 @@ impl VmFiles {
         if self.copied_from(vm.id).is_some() {
             return Ok(());
         }
+        self.find_unrecorded_disks(vm)?;
         let (pools, is_set_aside) = (self.local_pools_of(vm.id)?, self.is_set_aside(vm));
         let kind = if vm.retention == DiskRetention::Volumes || vm.trash.is_some() {
             TrashKind::Vm
@@ -82,6 +84,26 @@ impl VmFiles {
             files::replace(&path, id.as_bytes(), Fsync::Yes).map_err(keep_error)?;
         }
         self.store_entry(&entry)
+    }
+
+    /// Records the pools in which a reinstalled host still has disks of `vm`, if those are to be kept.
+    fn find_unrecorded_disks(&self, vm: &DesiredVm) -> StorageResult<()> {
+        if self.of(vm.id).is_dir() || !self.keeps_snapshots(vm) {
+            return Ok(());
+        }
+        let (known, mut found) = (self.dirs.names(), BTreeSet::new());
+        for pool in pools_in(vm)
+            .into_iter()
+            .filter(|it| known.contains(*it) && !self.dirs.is_shared(Some(it)))
+        {
+            match self.dirs.require(Some(pool)).and_then(|it| it.list(&vm.id.to_string())) {
+                Ok(files) => found.extend(files.first().map(|_| pool)),
+                // The disks may have the last writes before a failover.
+                Err(error) if vm.trash.is_none() => return Err(error),
+                Err(_) => {}
+            }
+        }
+        if found.is_empty() { Ok(()) } else { self.add_pools(vm.id, &found).map_err(keep_error) }
     }
 
     /// Adds the disks in `pools` to the files or the volumes of `entry`, unless they are deleted.
