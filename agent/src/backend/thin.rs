@@ -111,6 +111,11 @@ impl ThinBackend {
         })
     }
 
+    /// See [`ThinPoolHandle::depends_on_replica`].
+    pub(crate) fn depends_on_replica(&self) -> bool {
+        self.pool.depends_on_replica()
+    }
+
     fn keys(&self, role: VolumeRole, folder: &str) -> StorageResult<Vec<String>> {
         let listing = self.pool.listing()?;
         let keys = listing.volumes.iter().filter_map(|(name, volume)| role.key(name, volume));

@@ -13,6 +13,7 @@ use std::time::Duration;
 use novacron_agent_core::HostReconciler;
 use novacron_daemon::{Clock, clock};
 use novacron_protocol::storage::replica::ReplicaStatus;
+use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{ObjectId, VmId};
 use novacron_transport::Links;
 use parking_lot::Mutex;
@@ -125,11 +126,11 @@ impl SyncReplicator {
         }
     }
 
-    /// Waits until a guest can open all disks of `vm` that have a replica.
+    /// Waits until a guest can open all disks in the spec of `vm` that have a replica.
     ///
     /// # Errors
     /// If that takes too long, with the cause.
-    pub(crate) async fn opened(&self, vm: VmId) -> StorageResult<()> {
+    pub(crate) async fn opened(&self, vm: &DesiredVm) -> StorageResult<()> {
         let is_usable = |disk: &SyncDisk| {
             let has_data = |it: crate::backend::thin::DrbdStatus| {
                 it.disk.max(it.peer_disk) == CopyState::UpToDate
@@ -137,11 +138,11 @@ impl SyncReplicator {
             disk.is_open_to_guest() && disk.status().is_some_and(has_data)
         };
         let until = Instant::now() + PATIENCE;
-        while !self.files.paired_disks(vm).iter().all(is_usable) {
+        while !self.files.paired_disks_in_spec(vm).iter().all(is_usable) {
             if Instant::now() > until {
                 return Err(StorageError::Unavailable(format!(
                     "cannot open the disks: {}",
-                    self.problem(vm)
+                    self.problem(vm.id)
                 )));
             }
             sleep(POLL).await;
@@ -239,13 +240,16 @@ impl SyncReplicator {
 
     fn problem(&self, vm: VmId) -> String {
         match self.statuses.borrow().get(&vm) {
-            Some(ReplicaStatus::Sender(text)) => text.clone(),
+            Some(ReplicaStatus::Sender(text) | ReplicaStatus::Ahead(text)) => text.clone(),
             _ => NOT_SET_UP.to_owned(),
         }
     }
 
     fn set_problem(&self, vm: VmId, text: Option<String>) {
-        let status = text.map(|text| ReplicaStatus::Sender(truncate_error(text)));
+        let status = text.map(truncate_error).map(|text| match self.files.is_replica_ahead(vm) {
+            true => ReplicaStatus::Ahead(text),
+            false => ReplicaStatus::Sender(text),
+        });
         self.statuses.send_if_modified(|all| match status {
             None => all.remove(&vm).is_some(),
             Some(status) => all.insert(vm, status.clone()) != Some(status),

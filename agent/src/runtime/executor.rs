@@ -370,7 +370,7 @@ impl Executor {
             let prepared = match copied {
                 Ok(TaskOutcome::Done) => {
                     let opened = match sync.filter(|_| !is_incoming(&desired)) {
-                        Some(sync) => cancellation.run_until_cancelled(sync.opened(vm)).await,
+                        Some(sync) => cancellation.run_until_cancelled(sync.opened(&desired)).await,
                         None => Some(Ok(())),
                     };
                     match opened {

@@ -146,7 +146,7 @@ impl VmFiles {
     pub(crate) fn register_pools(&self, vm: &DesiredVm) -> StorageResult<()> {
         let pools = pools_in(vm);
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
-            self.dirs.require(pool)?;
+            self.backend_of(vm.id, pool)?;
         }
         self.check_encryption(vm)?;
         // A reinstalled host no longer knows which data disks it had, so it must assume all.

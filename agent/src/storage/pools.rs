@@ -216,6 +216,11 @@ impl StoragePools {
         pool.is_some_and(|it| it.desired.backend.supports(PoolFeature::SyncReplicas))
     }
 
+    /// Returns the storage of `pool`, whether or not it works. Does no I/O.
+    pub(crate) fn unchecked(&self, pool: &Name) -> Option<Arc<dyn StorageBackend>> {
+        self.get(pool).ok()?.backend.clone().ok()
+    }
+
     /// Lists the disks of all LVM and ZFS pools whose folder `is_wanted`, each with its pool. Does no I/O.
     pub(crate) fn sync_disks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<(Name, SyncDisk)> {
         let pools = self.pools.lock().clone();

@@ -114,6 +114,8 @@ pub enum ReplicaStatus {
     Synced(u64),
     /// Like `Receiver`, for a complete replica that is known to be a copy of `disks`.
     Stored { at: Timestamp, disks: ReplicatedDisks },
+    /// Like `Sender`, while a disk has failed and only the synchronous replica has the VM's last writes.
+    Ahead(String),
 }
 
 /// Identifies the disks that a replica is a copy of, or that a VM has now.

@@ -210,7 +210,11 @@ fn check_replicas(replicas: &[ObservedReplica]) -> Result<(), FromAgentError> {
         }
     }
     let long = replicas.iter().find_map(|replica| match &replica.status {
-        ReplicaStatus::Sender(text) if text.len() > REPLICA_ERROR_LEN_MAX => Some(text.len()),
+        ReplicaStatus::Sender(text) | ReplicaStatus::Ahead(text)
+            if text.len() > REPLICA_ERROR_LEN_MAX =>
+        {
+            Some(text.len())
+        }
         _ => None,
     });
     long.map_or(Ok(()), |len| Err(FromAgentError::TextTooLong(len)))

@@ -490,6 +490,7 @@ samples!(replica_status: ReplicaStatus {
     "synced": ReplicaStatus::Synced(_) => ReplicaStatus::Synced(9),
     "stored": ReplicaStatus::Stored { at: _, disks: _ } =>
         ReplicaStatus::Stored { at: Timestamp(1_700_000_000_000), disks: Default::default() },
+    "ahead": ReplicaStatus::Ahead(_) => ReplicaStatus::Ahead("a disk has failed".to_owned()),
 });
 
 samples!(replica_file_role: ReplicaFileRole {

@@ -124,9 +124,22 @@ impl ThinPoolHandle {
         self.recover(&mut service, listing).map(|_| PoolOwner::ThisHost)
     }
 
-    /// Returns the volumes. It does I/O only after a failure.
+    /// Returns the volumes. It does I/O only after a failure. If the pool is lost while a guest goes on from
+    /// its replica, they are those from before.
     pub(super) fn listing(&self) -> StorageResult<Arc<ThinListing>> {
-        self.valid_listing().map_or_else(|| self.current(&mut *self.lock()?), Ok)
+        let listing = self.valid_listing().map_or_else(|| self.current(&mut *self.lock()?), Ok);
+        listing.or_else(|error| {
+            self.cached_listing().filter(|_| self.depends_on_replica()).ok_or(error)
+        })
+    }
+
+    /// Whether a volume has failed below a guest, which uses its replica instead. Does no I/O.
+    pub(super) fn depends_on_replica(&self) -> bool {
+        let (Some(listing), all) = (self.cached_listing(), DrbdStatuses::read()) else {
+            return false;
+        };
+        let mut statuses = listing.volumes.values().filter_map(|it| all.of(naming::pair(it)?));
+        statuses.any(|it| it.is_primary && it.disk == CopyState::Diskless)
     }
 
     /// Like [`Self::listing`], but accepts one that may be outdated.

@@ -80,6 +80,7 @@ impl ReplicaStore {
         }
         let copies = disks.iter().map(|it| self.files.replica_disk(*vm, &it.file));
         let copies = copies.collect::<StorageResult<Vec<_>>>()?;
+        self.files.trash_unrecorded_disks(*vm)?;
         self.check_vm_has_left(*vm)?;
         self.state.lock().pairs.remove(vm);
         self.prepare_resync(*vm, request.has_diverged)?;

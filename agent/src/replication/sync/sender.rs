@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use novacron_agent_core::HostReconciler;
 use novacron_agent_core::host::SyncJob;
 use novacron_protocol::storage::replica::{
     ReplicaConnection, ReplicaDisk, ReplicaFile, ReplicaVersion, ReplicatedDisks,
@@ -146,6 +147,7 @@ impl SyncSender {
         let own = Vec::from_iter(
             disks.iter().map(|(_, disk)| disk.clone()).filter(|it| it.pair().is_some()),
         );
+        let is_ahead = is_ahead && !self.has_caught_up(&disks).await?;
         let connected = Box::pin(self.connect(job, &disks, is_ahead)).await;
         self.open(&own, is_ahead, &connected).await?;
         connected.map_err(|error| match is_ahead {
@@ -167,11 +169,23 @@ impl SyncSender {
                 "a disk has failed, so the VM runs from its replica; repair the pool, or migrate the VM",
             ));
         }
-        is_ahead
-            .then(|| self.shared.files.set_replica_ahead(self.vm, false))
-            .transpose()
-            .map(drop)
-            .map_err(failed)
+        Ok(())
+    }
+
+    /// Forgets that the replica is ahead, if `disks` have its writes or have replaced the failed ones.
+    async fn has_caught_up(&self, disks: &VmDisks) -> Result<bool, SyncError> {
+        let is_repaired = |disk: &SyncDisk| {
+            let state = disk.status().map(|it| (it.link, it.disk, it.peer_disk));
+            state == Some((LinkState::Connected, CopyState::UpToDate, CopyState::UpToDate))
+        };
+        let is_new = |disk: &SyncDisk| matches!(disk.size(), Ok(Some(_))) && disk.pair().is_none();
+        let disks = Vec::from_iter(disks.iter().map(|(_, disk)| disk.clone()));
+        let has_caught_up =
+            on_thread(move || Ok(disks.iter().all(|it| is_repaired(it) || is_new(it)))).await?;
+        if has_caught_up {
+            self.shared.files.set_replica_ahead(self.vm, false).map_err(failed)?;
+        }
+        Ok(has_caught_up)
     }
 
     /// Returns the VM's disks, after putting each in a pair and attaching it. The guest can do without a
@@ -181,10 +195,13 @@ impl SyncSender {
         job: &SyncJob,
         is_ahead: bool,
     ) -> Result<(VmDisks, Result<(), StorageError>), SyncError> {
-        let (files, vm, may_begin) =
-            (self.shared.files.clone(), Arc::clone(&job.vm), job.ticket.is_some());
+        let (files, vm) = (self.shared.files.clone(), Arc::clone(&job.vm));
+        let has_ticket = job.ticket.is_some();
         let attach = move || {
             let (disks, mut again) = (files.sync_disks(&vm)?, Ok(()));
+            // Disks that have all been replaced are told from failed ones by being in no pair.
+            let may_begin =
+                has_ticket && (!is_ahead || disks.iter().any(|it| it.1.pair().is_some()));
             for (_, disk) in &disks {
                 match disk.status() {
                     None if disk.pair().is_some() => disk.attach(false)?,
@@ -251,8 +268,13 @@ impl SyncSender {
         let (vm, all) = (self.vm, Vec::from_iter(disks.iter().map(|(_, disk)| disk.clone())));
         let has_no_disk = statuses(&all).any(|it| it.disk == CopyState::Diskless);
         if !is_ahead && !has_no_disk {
-            self.shared.with_core(move |core| core.handle_replica_outdated(vm)).await;
-            if job.is_offered || !self.release(all.clone()).await? {
+            let withdraw = move |core: &mut HostReconciler| {
+                core.handle_replica_outdated(vm);
+                core.sync_job(vm).is_some_and(|it| !it.is_offered)
+            };
+            if self.shared.with_core(withdraw).await != Some(true)
+                || !self.release(all.clone()).await?
+            {
                 return Err(SyncError::Resyncing);
             }
         }

@@ -45,7 +45,7 @@ impl VmFiles {
         }
         // The disk may not exist yet, so test another file on its file system.
         let neighbour = match pool {
-            Some(_) => self.dirs.disk(pool, token_key())?.location(),
+            Some(_) => self.backend_of(vm.id, pool)?.locate(&token_key()),
             None => self.of(vm.id).join(POOLS).into(),
         };
         if neighbour.device().is_some() {

@@ -53,7 +53,8 @@ impl VmFiles {
         pool: Option<&Name>,
     ) -> StorageResult<PoolDisk> {
         let key = PoolKey::new(vm, name.map_or_else(|| DISK.to_owned(), data_disk_file));
-        Ok(PoolDisk { name: name.cloned(), ..self.dirs.disk(pool, key)? })
+        let backend = self.backend_of(vm, pool)?;
+        Ok(PoolDisk { name: name.cloned(), pool: pool.cloned(), backend, key })
     }
 
     /// Lists the disks in the spec of `vm`, beginning with the root disk.

@@ -29,7 +29,7 @@ impl VmFiles {
         }
         for pool in pools_in(vm).into_iter().filter(|_| encryption::is_required(vm.id)) {
             // Only a pool that has been checked is known to be encrypted.
-            self.dirs.require(Some(pool))?;
+            self.backend_of(vm.id, Some(pool))?;
             if !self.dirs.can_encrypt(pool) {
                 let text = format!("cannot encrypt the VM: pool {pool} is not encrypted");
                 return Err(StorageError::Refused(text));

@@ -4,17 +4,20 @@
 //! changes its folder when its host gains or loses the VM.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use novacron_agent_core::disks::is_incoming;
 use novacron_protocol::storage::replica::ReplicaFile;
+use novacron_protocol::storage::trash::{TrashKind, TrashPart};
 use novacron_protocol::vm::DiskRetention;
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ObjectId, VmId};
+use novacron_protocol::{Name, ObjectId, VmId};
+use uuid::Uuid;
 
 use super::replicas::{REPLICAS, file_name, replica_file};
 use super::{DISK, VmFiles, data_disk_file};
-use crate::backend::PoolKey;
-use crate::backend::thin::{CopyState, LinkState, SyncDisk};
+use crate::backend::thin::{CopyState, LinkState, SyncDisk, ThinBackend};
+use crate::backend::{PoolDisk, PoolKey, StorageBackend};
 use crate::disk::{StorageError, StorageResult};
 use crate::files::{self, Fsync};
 
@@ -25,12 +28,12 @@ impl VmFiles {
     /// Lists the disks in the spec of `vm`. Fails unless all are in usable LVM or ZFS pools.
     pub(crate) fn sync_disks(&self, vm: &DesiredVm) -> StorageResult<Vec<(ReplicaFile, SyncDisk)>> {
         let files = self.disks(vm)?.into_iter().map(|disk| (replica_file(&disk), disk.key));
-        files.map(|(file, key)| Ok((file.clone(), self.sync_disk(&file, key)?))).collect()
+        files.map(|(file, key)| Ok((file.clone(), self.sync_disk(vm.id, &file, key)?))).collect()
     }
 
     /// Returns the place of a disk of the synchronous replica of `vm`.
     pub(crate) fn replica_disk(&self, vm: VmId, file: &ReplicaFile) -> StorageResult<SyncDisk> {
-        self.sync_disk(file, PoolKey::new(replica_folder(vm), file_name(&file.role)))
+        self.sync_disk(vm, file, PoolKey::new(replica_folder(vm), file_name(&file.role)))
     }
 
     /// Whether `file` is a volume in an LVM or ZFS pool. Does no I/O.
@@ -52,11 +55,7 @@ impl VmFiles {
     ) -> StorageResult<()> {
         let folder = replica_folder(vm);
         for (pool, disk) in self.dirs.sync_disks(|it| it == folder) {
-            let stored = self.dirs.disk(Some(&pool), disk.key)?;
-            let stored = crate::backend::PoolDisk {
-                name: super::data_disk_name(&stored.key.file),
-                ..stored
-            };
+            let stored = self.stored(&pool, disk.key)?;
             if is_unwanted(&replica_file(&stored)) {
                 stored.backend.remove(&stored.key)?;
             }
@@ -80,6 +79,51 @@ impl VmFiles {
         let folder = vm.to_string();
         let own = self.dirs.sync_disks(|it| it == folder).into_iter().map(|(_, disk)| disk);
         own.filter(|disk| disk.pair().is_some()).collect()
+    }
+
+    /// Like [`Self::paired_disks`], without those that are being detached.
+    pub(crate) fn paired_disks_in_spec(&self, vm: &DesiredVm) -> Vec<SyncDisk> {
+        let in_spec = |file: &str| {
+            file == DISK || vm.spec.disks.iter().any(|it| data_disk_file(&it.name) == file)
+        };
+        self.paired_disks(vm.id).into_iter().filter(|it| in_spec(&it.key.file)).collect()
+    }
+
+    /// Returns the storage of `pool`. A VM that runs from its replica gets it even if it has failed, so
+    /// that the VM can reconnect and migrate.
+    pub(super) fn backend_of(
+        &self,
+        vm: VmId,
+        pool: Option<&Name>,
+    ) -> StorageResult<Arc<dyn StorageBackend>> {
+        self.dirs.require(pool).or_else(|error| {
+            let failed =
+                pool.filter(|_| self.is_replica_ahead(vm)).and_then(|it| self.dirs.unchecked(it));
+            failed
+                .filter(|it| it.as_thin().is_some_and(ThinBackend::depends_on_replica))
+                .ok_or(error)
+        })
+    }
+
+    /// Moves disks of `vm` that an earlier installation of this host has left in a pool to the trash.
+    /// They would be in the way of the VM's replica.
+    pub(crate) fn trash_unrecorded_disks(&self, vm: VmId) -> StorageResult<()> {
+        let (folder, mut moved) = (vm.to_string(), Vec::new());
+        if self.of(vm).exists() {
+            return Ok(());
+        }
+        for (pool, disk) in self.dirs.sync_disks(|it| it == folder) {
+            let name = format!("former.{}", disk.key.file);
+            disk.end()?;
+            disk.move_to(&PoolKey::new(replica_folder(vm), &name))?;
+            moved.push((replica_file(&self.stored(&pool, disk.key)?), name));
+        }
+        let part = TrashPart::new(ObjectId::from_uuid(Uuid::new_v4()), TrashKind::Replica);
+        self.trash_replica(vm, TrashPart { is_kept: true, ..part }, moved.into_iter())
+    }
+
+    fn stored(&self, pool: &Name, key: PoolKey) -> StorageResult<PoolDisk> {
+        Ok(PoolDisk { name: super::data_disk_name(&key.file), ..self.dirs.disk(Some(pool), key)? })
     }
 
     /// Lists the VMs for which [`Self::paired_disks`] has any. Does no I/O.
@@ -122,11 +166,8 @@ impl VmFiles {
     /// that must be kept stay where they are, and their clones take their place. Idempotent.
     pub(crate) fn keep_as_replica(&self, vm: &DesiredVm) -> StorageResult<()> {
         let is_copied = vm.retention == DiskRetention::DetachedOnly && !self.is_set_aside(vm);
-        let in_spec = |file: &str| {
-            file == DISK || vm.spec.disks.iter().any(|it| data_disk_file(&it.name) == file)
-        };
         let copies = self.replica_disks(vm.id);
-        for own in self.paired_disks(vm.id).iter().filter(|it| in_spec(&it.key.file)) {
+        for own in self.paired_disks_in_spec(vm) {
             let key = PoolKey::new(replica_folder(vm.id), &own.key.file);
             match copies.iter().find(|it| it.key == key) {
                 None if is_copied => own.move_to(&key)?,
@@ -137,11 +178,11 @@ impl VmFiles {
         Ok(())
     }
 
-    fn sync_disk(&self, file: &ReplicaFile, key: PoolKey) -> StorageResult<SyncDisk> {
+    fn sync_disk(&self, vm: VmId, file: &ReplicaFile, key: PoolKey) -> StorageResult<SyncDisk> {
         let unsuitable = || {
             StorageError::Refused(format!("{} is not in an LVM or ZFS pool", file_name(&file.role)))
         };
-        let backend = self.dirs.require(file.pool.as_ref())?;
+        let backend = self.backend_of(vm, file.pool.as_ref())?;
         Ok(backend.as_thin().filter(|_| file.role.is_disk()).ok_or_else(unsuitable)?.sync_disk(key))
     }
 }

@@ -383,7 +383,7 @@ impl Transaction<'_> {
         if let Some(vm) = only_here {
             return Err(conflict!(
                 "cannot remove {host}: it holds the only replica of VM {vm}, whose host is \
-                 unreachable. Use --lost if the host is permanently lost"
+                 unreachable or has a failed disk. Use --lost if the host is permanently lost"
             ));
         }
         if let Some(member) = self.plan_replicas_on(id).find(|it| it.complete_replica().is_some()) {

@@ -94,6 +94,8 @@ impl State {
             format!("site {} has no other host", host.site_name())
         } else if vm.spec.replicate.is_some() && vm.status.replicas.complete().is_none() {
             "it has no complete replica".to_owned()
+        } else if vm.replica_ahead().is_some() {
+            "a disk has failed, so it depends on its replica".to_owned()
         } else if vm.is_out_of_sync() {
             "its replica is not in sync".to_owned()
         } else if let Some(other) = self.replica_host_elsewhere(vm, host) {

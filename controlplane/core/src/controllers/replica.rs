@@ -67,8 +67,13 @@ impl ReplicaPlacer {
             if waiting.contains(&vm.meta.id) {
                 return None;
             }
-            let host = scheduler::choose_replica(plan, &vm)
-                .filter(|host| !plan.is_retaining_replica(*host, vm.meta.id))?;
+            let fits =
+                |host: &Host| constraints::reasons_against_replica(plan, &vm, host).is_empty();
+            let host = match vm.replica_ahead() {
+                Some(ahead) => plan.host(ahead.host).filter(|it| fits(it)).map(|it| it.meta.id),
+                None => scheduler::choose_replica(plan, &vm),
+            };
+            let host = host.filter(|host| !plan.is_retaining_replica(*host, vm.meta.id))?;
             waiting.extend(colocation::colocated(plan, &vm).iter().map(|it| it.meta.id));
             plan.assume_replica(&vm, host);
             Some(VmCommand::PlaceReplica { vm: vm.meta.id, host }.into())
@@ -115,7 +120,8 @@ impl ReplicaPlacer {
             self.since.get(&host.meta.id).is_some_and(|since| now >= *since + GRACE_PERIOD);
         let address = state.replication_address(vm, host);
         let has_moved = address.is_some_and(|address| address != replica.address);
-        is_misplaced || is_off || is_late || has_moved || !replica.has_room_for(vm)
+        let must_leave = (is_misplaced || is_off || is_late) && vm.replica_ahead().is_none();
+        must_leave || has_moved || !replica.has_room_for(vm)
     }
 }
 

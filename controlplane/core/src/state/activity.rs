@@ -149,6 +149,11 @@ impl State {
                 let kind = self.queued_for(vm.meta.id).next()?.spec.kind;
                 Some(format!("is busy: {kind} is queued; cancel it or wait"))
             }
+            A::UsingReplica => when(
+                vm.replica_ahead().is_some(),
+                "has a failed disk, which may lack writes that its replica has; repair the pool, migrate \
+                 the VM, or stop it and turn replication off",
+            ),
             A::BeingPreempted => when(vm.preemptor().is_some(), "is being preempted"),
             A::Preempted => when(vm.is_released(), "was preempted; start it first"),
             A::Busy => {

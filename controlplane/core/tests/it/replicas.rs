@@ -10,6 +10,7 @@ use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::resources::vm::admission::VmActivity;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::REPLICAS_PER_HOST_MAX;
@@ -374,13 +375,48 @@ fn migrating_to_the_replica_host_drops_the_replica() {
     assert_eq!(replica_host(&lab), None, "the migration is not cleaned up yet");
 }
 
+fn report_sender(lab: &mut Fixture, status: ReplicaStatus) {
+    let replicas = vec![ObservedReplica { vm: vm(1), status }];
+    lab.apply(HostCommand::ObserveReplicas { host: host(1), replicas }).unwrap();
+}
+
+#[test]
+fn replica_with_the_only_current_data_is_neither_moved_nor_removed() {
+    let (mut lab, mut fleet) = synchronous_lab();
+    lab.add_host(3, 8, 8);
+    lab.offer_pools(3, &[("zfs", 150, 7)]);
+    report_sender(&mut lab, ReplicaStatus::Ahead("a disk has failed".to_owned()));
+    let delete = VmAction::Delete { keep_disks: false, purge: false };
+    assert!(lab.act(1, delete, 70).unwrap_err().message.contains("has a failed disk"));
+    assert!(lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(3) }).is_err());
+    let remove = Command::Delete { id: ResourceId::Host(host(2)), expected: None };
+    assert!(lab.apply(remove).unwrap_err().message.contains("only replica"));
+
+    lose(&mut lab, host(1), FailoverScope::Protected);
+    settle(&mut lab, &mut fleet, at(1));
+    assert_eq!(db(&lab.state).status.host, Some(host(2)));
+    assert!(!lab.state.activities(db(&lab.state)).contains(&VmActivity::UsingReplica));
+}
+
+#[test]
+fn removal_of_a_lost_host_starts_no_vm_from_a_stale_replica() {
+    for (error, target) in
+        [("", TargetState::Running), ("it is disconnected", TargetState::Stopped)]
+    {
+        let (mut lab, _) = synchronous_lab();
+        report_sender(&mut lab, ReplicaStatus::Sender(error.to_owned()));
+        lose(&mut lab, host(1), FailoverScope::Protected);
+        lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
+        assert_eq!(db(&lab.state).status.target, target);
+    }
+}
+
 #[test]
 fn synchronous_replica_that_is_known_to_lack_writes_needs_a_second_confirmation() {
     for (error, host_after) in [("", 2), ("it is disconnected", 1)] {
         let (mut lab, mut fleet) = synchronous_lab();
-        let status = ReplicaStatus::Sender(error.to_owned());
-        let replicas = vec![ObservedReplica { vm: vm(1), status }];
-        lab.apply(HostCommand::ObserveReplicas { host: host(1), replicas }).unwrap();
+        report_sender(&mut lab, ReplicaStatus::Sender(error.to_owned()));
+        lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
         lose(&mut lab, host(1), FailoverScope::Protected);
         settle(&mut lab, &mut fleet, at(1));
         assert_eq!(db(&lab.state).status.host, Some(host(host_after)));

@@ -190,11 +190,17 @@ impl Transaction<'_> {
             true => format!("{vm} lost host {name} and keeps its shared disks"),
             false => format!("{vm} lost its disk with host {name}"),
         };
-        if !vm.spec.ha.fails_over() || has_lost_all || may_lack_writes {
-            self.update_vm(id, |status| status.target = TargetState::Stopped);
-        }
+        let is_stale = vm.is_out_of_sync();
         if let Some(at) = copied_at {
-            message = format!("{message}; a replica from {} exists", format_minute(at));
+            let replica = match (vm.spec.is_synchronous(), is_stale) {
+                (true, true) => "a replica that lacks writes".to_owned(),
+                (true, false) => "a synchronous replica".to_owned(),
+                (false, _) => format!("a replica from {}", format_minute(at)),
+            };
+            message = format!("{message}; {replica} exists");
+        }
+        if !vm.spec.ha.fails_over() || has_lost_all || may_lack_writes || is_stale {
+            self.update_vm(id, |status| status.target = TargetState::Stopped);
         }
         if let Some(receiver) = receiver {
             message = format!(

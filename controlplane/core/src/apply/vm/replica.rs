@@ -35,12 +35,20 @@ impl Transaction<'_> {
         if self.is_retaining_replica(host_id, id) && !self.is_from_0_2 {
             return Err(conflict!("{host} is still setting an earlier replica of {vm} aside"));
         }
+        if vm.replica_ahead().is_some_and(|it| it.host != host_id) {
+            return Err(conflict!("cannot move the replica of {vm}: only it has the last writes"));
+        }
         let address = self.replication_address(vm, host);
         let address = address.ok_or_else(|| conflict!("the host has no address"))?;
         let is_new = vm.status.replicas.on(host_id).is_none();
         let message = format!("replica of {vm} placed on {host}");
         let replica = Replica::new(host_id, address, vm.disk_usage());
-        self.change_replicas(id, |replicas| replicas.direct_to(replica));
+        // The error says that the replica is stale, and a host that is down cannot repeat it.
+        let error = vm.spec.is_synchronous().then(|| vm.status.replicas.last_error.clone());
+        self.change_replicas(id, |replicas| {
+            replicas.direct_to(replica);
+            replicas.last_error = error.unwrap_or_default();
+        });
         if is_new {
             self.emit(EventKind::VmReplicaPlaced, ResourceId::Vm(id), message);
         }
@@ -76,7 +84,10 @@ impl Transaction<'_> {
     fn observe_vm_replica(&mut self, host: HostId, id: VmId, status: &ReplicaStatus) {
         let before = self.vm(id).map(|vm| vm.status.replicas.clone()).unwrap_or_default();
         self.change_replicas(id, |replicas| match status {
-            ReplicaStatus::Sender(error) => replicas.last_error.clone_from(error),
+            ReplicaStatus::Sender(error) | ReplicaStatus::Ahead(error) => {
+                replicas.last_error.clone_from(error);
+                replicas.is_ahead = matches!(status, ReplicaStatus::Ahead(_));
+            }
             ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at, None),
             ReplicaStatus::Stored { at, disks } => {
                 replicas.handle_stored(host, Some(*at), Some(disks));
@@ -190,7 +201,7 @@ impl Transaction<'_> {
     /// Whether `replica_host` may have the only surviving copy of the disks of `vm`.
     pub(crate) fn is_only_in_replica(&self, vm: &Vm, replica_host: HostId) -> bool {
         let is_reachable = vm.status.host.is_some_and(|host| self.is_connected(host));
-        (!is_reachable || vm.status.replicas.source_failed)
+        (!is_reachable || vm.status.replicas.source_failed || vm.status.replicas.is_ahead)
             && vm.status.replicas.complete().is_some_and(|it| it.host == replica_host)
     }
 

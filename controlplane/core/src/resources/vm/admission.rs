@@ -43,6 +43,8 @@ pub enum VmActivity {
     ChangingHardware,
     /// Requests wait for earlier operations.
     HasQueue,
+    /// A disk has failed, and only the synchronous replica has its last writes.
+    UsingReplica,
     /// The guest is stopping to make room for another VM.
     BeingPreempted,
     /// The VM has given up its CPUs and memory.
@@ -159,6 +161,13 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             PlaceReplica | Preempt | EndPreemption | FailOver => Allow,
             // Another backup is the remedy for a restore that cannot complete.
             Restore => Allow,
+            _ => Refuse,
+        },
+        // The others would keep, copy or replace disks that are stale.
+        UsingReplica => match request {
+            Start | Stop | ForceStop | Restart | Pause | Resume | Reset | KeepPowerState => Allow,
+            Edit | ChangeHardware | Rename | Repin | DeleteSnapshot | BackUp | Migrate => Allow,
+            Recover | PlaceReplica | Preempt | EndPreemption | FailOver => Allow,
             _ => Refuse,
         },
         BeingPreempted | Preempted => match (activity, request) {

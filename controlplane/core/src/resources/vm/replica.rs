@@ -28,6 +28,9 @@ pub struct ReplicaSet {
     all: Vec<Replica>,
     /// Error of the last replication attempt, as reported by the VM's host. Empty after success.
     pub last_error: String,
+    /// Whether that error came as [`ReplicaStatus::Ahead`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_ahead: bool,
     /// Whether the VM has failed and has not run since. Its host may then have lost the disks, even
     /// if it now reports the VM as stopped or deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -128,11 +131,12 @@ impl ReplicaSet {
 
     pub(crate) fn remove(&mut self, host: HostId) {
         self.all.retain(|replica| replica.host != host);
+        self.is_ahead &= self.complete().is_some();
     }
 
     pub(crate) fn remove_all(&mut self) {
         self.all.clear();
-        self.unconfirmed_sender = None;
+        (self.unconfirmed_sender, self.is_ahead) = (None, false);
         self.last_error.clear();
     }
 
@@ -196,7 +200,14 @@ impl Vm {
 
     /// Whether the VM's host has reported that the synchronous replica lacks writes.
     pub(crate) fn is_out_of_sync(&self) -> bool {
-        self.spec.is_synchronous() && !self.status.replicas.last_error.is_empty()
+        self.spec.is_synchronous()
+            && !self.status.replicas.last_error.is_empty()
+            && self.replica_ahead().is_none()
+    }
+
+    /// Returns the synchronous replica if it has writes that the VM's own disks lack.
+    pub(crate) fn replica_ahead(&self) -> Option<&Replica> {
+        self.status.replicas.complete().filter(|_| self.status.replicas.is_ahead)
     }
 
     /// Whether `host` has or is getting the VM's synchronous replica.
@@ -223,10 +234,12 @@ impl Vm {
                 known.is_some_and(|it| it.at != Some(*at) || it.disks.as_deref() != Some(disks))
             }
             ReplicaStatus::Synced(_) => false,
-            ReplicaStatus::Sender(last_error) => {
+            ReplicaStatus::Sender(error) | ReplicaStatus::Ahead(error) => {
+                let (known, is_ahead) =
+                    (&self.status.replicas, matches!(report, ReplicaStatus::Ahead(_)));
                 self.status.host == Some(host)
-                    && self.status.replicas.current().is_some()
-                    && self.status.replicas.last_error != *last_error
+                    && known.current().is_some()
+                    && (&known.last_error, known.is_ahead) != (error, is_ahead)
             }
         }
     }
