@@ -55,9 +55,10 @@ class Fleet:
         return host
 
     def serve(self, name, *argv):
-        """Runs a server outside the hosts, for as long as the fleet exists."""
-        with (self.directory / f"{name}.log").open("w") as log:
+        """Runs a server outside the hosts, for as long as the fleet exists, and returns its process."""
+        with (self.directory / f"{name}.log").open("a") as log:
             self.servers.append(subprocess.Popen(argv, stdout=log, stderr=log))
+        return self.servers[-1]
 
     def serve_nfs(self):
         """Exports a directory as OUTSIDE:/pool."""
@@ -90,13 +91,13 @@ class Fleet:
         host.upload("/tmp/packages", *map(package, names))
         host.run("dpkg -i /tmp/packages/*.deb")
 
-    def join(self, host, config="", site=None, can_encrypt=False):
+    def join(self, host, config="", site=None, can_encrypt=False, token=None):
         """Installs the agent as the documentation says. The host gets the label `name`."""
         self.install(host, "novacron-agent")
         if can_encrypt:
             host.run("tune2fs -O encrypt /dev/vda")
         host.run("mkdir -p /etc/novacron/agent.d; cat >/etc/novacron/agent.d/test.toml", stdin=config.encode())
-        token = self.cli(f"token create --role host --label name={host.name}" + (f" --site {site}" if site else ""))
+        token = token or self.cli(f"token create --role host --label name={host.name}" + (f" --site {site}" if site else ""))
         host.run(f"novacron-agent join {token}; systemctl start novacron-agent")
         assert wait_for("the inventory", lambda: self.json(f"host show {host.name}")["hypervisor"]).endswith("(kvm)")
 

@@ -166,6 +166,16 @@ class Machine:
             process.wait()
         subprocess.run([*self._ssh(), "-O", "exit"], capture_output=True, check=False)
 
+    def fail_drive(self, serial):
+        """Makes a drive fail all I/O until the next power cut."""
+        dict(zip(self.drives, self.drive_servers))[serial].kill()
+
+    def reinstall(self):
+        """Cuts the power, and boots a fresh system. The other drives keep their content."""
+        self.cut_power()
+        run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
+        self.power_on()
+
     def take_own_initrd(self):
         """Makes the next boot use the initramfs in the host's /boot, as a boot loader would."""
         self.initrd = self.file("initrd")

@@ -16,16 +16,25 @@ class IscsiTarget:
 
     def __init__(self, fleet):
         run(f"ip address replace {self.portals[1]}/24 dev lan")
-        fleet.serve("iscsi", "tgtd", "--foreground")
+        self.fleet, self.files = fleet, {lun: fleet.work / f"lun{lun}" for lun in (1, 2, 3)}
+        for file, mib in zip(self.files.values(), (1024, 256, 128)):
+            file.write_bytes(b"\xa5" * (mib << 20))
+        self.start()
+
+    def start(self):
+        self.server = self.fleet.serve("iscsi", "tgtd", "--foreground")
         wait_for("the target", lambda: run("tgtadm --mode system --op show"))
         run(f"""tgtadm --mode target --op new --tid 1 --targetname {self.name}
             tgtadm --mode account --op new --user novacron --password {self.key}
-            tgtadm --mode account --op bind --tid 1 --user novacron
-            tgtadm --mode target --op bind --tid 1 --initiator-address ALL""")
-        self.files = {lun: fleet.work / f"lun{lun}" for lun in (1, 2, 3)}
-        for (lun, file), mib in zip(self.files.items(), (1024, 256, 128)):
-            file.write_bytes(b"\xa5" * (mib << 20))
+            tgtadm --mode account --op bind --tid 1 --user novacron""")
+        for lun, file in self.files.items():
             run(f"tgtadm --mode logicalunit --op new --tid 1 --lun {lun} --backing-store {file}")
+        run("tgtadm --mode target --op bind --tid 1 --initiator-address ALL")
+
+    def stop(self):
+        """Ends the target, which forgets all reservations."""
+        self.server.kill()
+        self.server.wait()
 
     def admit(self, host):
         """Gives `host` a name of its own, because all come from one image."""

@@ -176,6 +176,8 @@ def test_failed_disk_on_either_side_loses_no_write(fleet, counter):
     assert fleet.boot_id("db") == counter.boot
     with pytest.raises(CommandError, match="may lack writes"):
         fleet.cli("vm snapshot create db stale")
+    with pytest.raises(CommandError, match="has a failed disk"):
+        fleet.cli("vm delete db")
     # The host comes back alone, with a disk that works again but lacks writes.
     for host in fleet.hosts:
         host.cut_power()
@@ -186,6 +188,38 @@ def test_failed_disk_on_either_side_loses_no_write(fleet, counter):
     standby.power_on()
     counter.restart()
     await_sync(fleet)
+
+
+def test_vm_migrates_to_its_replica_after_its_whole_pool_has_failed(fleet, counter):
+    owner, standby = await_sync(fleet)
+    owner.fail_drive("fast")
+    wait_for("the cause", lambda: "disk has failed" in fleet.json("vm show db").get("unprotected", ""))
+    wait_for("the pool's fault", lambda: fleet.json("pool show fast")["hosts_ready"] == 1)
+    counter.await_progress()
+    fleet.cli("vm migrate db --detach")
+    wait_for("the migration", lambda: fleet.host_of("db") == standby or not fleet.json("vm show db").get("migration"))
+    assert fleet.host_of("db") == standby, fleet.cli("operation list")
+    counter.await_progress()
+    assert fleet.boot_id("db") == counter.boot
+    owner.cut_power()
+    owner.power_on()
+    assert await_sync(fleet) == (standby, owner)
+    standby.cut_power()
+    counter.restart()
+
+
+def test_reinstalled_host_keeps_its_old_disks_in_the_trash_and_takes_the_vm_back(fleet, counter):
+    owner, standby = await_sync(fleet)
+    known = {it["id"] for it in fleet.json("trash list")}
+    owner.reinstall()
+    counter.restart()
+    token = re.search(r"novacron-agent join (\S+)", fleet.cli(f"host replace {owner.name}"))[1]
+    fleet.join(owner, '[reserve]\ndisk = "0MiB"', token=token)
+    owner.run(wait_for("the hint", lambda: re.search("If it is gone, run: (.*)", fleet.cli("pool show fast")))[1])
+    assert await_sync(fleet) == (standby, owner)
+    assert [it for it in fleet.json("trash list") if it["name"] == "db" and it["id"] not in known]
+    standby.cut_power()
+    counter.restart()
 
 
 def test_host_lost_during_a_resynchronisation_leaves_a_usable_replica(fleet, counter):

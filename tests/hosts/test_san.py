@@ -14,7 +14,7 @@ from san import IscsiTarget, NvmeTarget, cut
 
 DATA_DISK = 'disks = [{ name = "data", size = "8MiB", pool = "san" }]\n'
 ON_H1 = "--host-label name=h1"
-POOL_LUN, CONFORMANCE_LUN, USED_LUN = 1, 2, 3
+POOL_LUN, CONFORMANCE_LUN, USED_LUN, COPY_LUN = 1, 2, 3, 4
 
 
 @pytest.fixture(scope="module", params=["trixie-iscsi", "bookworm-iscsi", "trixie-nvme"])
@@ -111,6 +111,32 @@ def test_frozen_host_cannot_write_when_it_wakes_and_its_other_guest_goes_on(flee
     await_pool(fleet, "san", 2)
 
 
+def test_pool_outlasts_a_restart_of_the_target_with_a_larger_lun_and_a_power_cut_with_a_wrong_clock(fleet):
+    if fleet.protocol != "iscsi":
+        pytest.skip("needs the LUN's file")
+    [host, other], capacity = fleet.hosts, await_pool(fleet, "san", 2)["capacity"]
+    fleet.create("db", f"--pool san {ON_H1}", DATA_DISK)
+    with Counter(fleet, "db") as counter:
+        fleet.target.stop()
+        wait_for("the pause", lambda: state(host, "db") == "paused (I/O error)")
+        run(f"truncate --size=+256M {fleet.target.files[POOL_LUN]}")
+        fleet.target.start()
+        counter.await_progress()
+        assert fleet.boot_id("db") == counter.boot
+        assert "Write Exclusive" in host.run(f"sg_persist --read-reservation /dev/disk/by-id/wwn-*0001000{POOL_LUN}")
+        wait_for("the new space", lambda: fleet.json("pool show san")["capacity"] != capacity)
+
+        host.run("sync")
+        host.cut_power()
+        other.run("date --set=+2days")
+        try:
+            host.power_on()
+            counter.restart()
+        finally:
+            other.run("date --set=-2days")
+    await_pool(fleet, "san", 2)
+
+
 def test_volume_that_fills_up_is_extended_and_a_full_pool_is_refused(fleet):
     [host, _] = fleet.hosts
     fleet.create("db", ON_H1, DATA_DISK)
@@ -152,6 +178,28 @@ def test_lun_with_data_is_erased_only_if_it_is_named(fleet):
     fleet.cli(f"pool create device --shared-device {link} {ON_H1}")
     fleet.cli("volume create kept --size 4MiB --pool device")
     assert "novacron" not in host.run("lvs --noheadings 2>/dev/null || true")
+
+
+def test_copy_of_a_lun_gets_no_write_of_the_original_and_no_guest_gets_the_lun(fleet):
+    if fleet.protocol != "iscsi":
+        pytest.skip("needs the LUN's file")
+    [host, other], copy = fleet.hosts, fleet.work / "copy"
+    fleet.create("db", f"--pool san {ON_H1}", DATA_DISK)
+    run(f"cp {fleet.target.files[POOL_LUN]} {copy}; tgtadm --mode logicalunit --op new --tid 1 --lun {COPY_LUN} --backing-store {copy}")
+    with Counter(fleet, "db") as counter:
+        with pytest.raises(CommandError, match="it sees the storage of pool san"):
+            create_pool(fleet, "copy", COPY_LUN, ON_H1)
+        before = run(f"tail --bytes=+64M {copy} | md5sum")
+        for _ in range(20):
+            counter.await_progress()
+        assert run(f"tail --bytes=+64M {copy} | md5sum") == before
+    fleet.cli("pool delete copy")
+
+    fleet.cli(f"host device offer h2 lun --drive {other.run(f'ls /dev/disk/by-id/wwn-*0001000{POOL_LUN}')} --to default")
+    fleet.cli("vm create spy --image small --memory 128MiB --host-device lun --detach")
+    wait_for("the refusal", lambda: "it holds a SAN pool" in fleet.cli("vm show spy"))
+    fleet.cli("vm delete spy")
+    fleet.cli("host device withdraw h2 lun")
 
 
 def test_random_operations_keep_the_data(fleet):
