@@ -17,7 +17,7 @@ from fleet import LEASE_S, Fleet
 from machine import ROOT, run, wait_for
 from test_replicas import is_in_sync, without_drbd
 
-ROUNDS = 5
+ROUNDS = 20
 WRITES = 2_000
 #: The part of a disk that the writes go to. It is filled first, so that no write allocates.
 AREA_MIB = 128
@@ -73,9 +73,9 @@ def write_blocks(host, device):
 
 def sent_bytes(host, match, work):
     """Returns the bytes of the IP packets that `host` sends during `work`, as far as they `match`."""
-    host.run(f"nft 'table ip meter {{ chain out {{ type filter hook postrouting priority 0; {match} counter; }}; }}'")
+    host.run(f"nft 'table ip traffic {{ chain out {{ type filter hook postrouting priority 0; {match} counter; }}; }}'")
     work()
-    return int(re.search(r"bytes (\d+)", host.run("nft list table ip meter; nft delete table ip meter"))[1])
+    return int(re.search(r"bytes (\d+)", host.run("nft list table ip traffic; nft delete table ip traffic"))[1])
 
 
 def migrated_bytes(fleet, vm, source, destination):
@@ -91,10 +91,11 @@ def measure(fleet, data_mib):
     """Yields the case, system, metric, value and unit of each figure."""
     host, other, device = create(fleet, "sync", data_mib, "--ha")
     devices, rates = {"novacron": device, "drbd": configure_by_hand(host, other)}, {"novacron": [], "drbd": []}
-    for _ in range(ROUNDS):
-        for system, path in devices.items():
-            rates[system].append(write_blocks(host, path))
+    for number in range(ROUNDS):
+        for system in sorted(devices, reverse=number % 2):
+            rates[system].append(write_blocks(host, devices[system]))
     for system, values in rates.items():
+        print(system, *map(round, values))
         yield "writes", system, "iops", statistics.median(values), "1/s"
     for each in (host, other):
         each.run("drbdadm down peer")
