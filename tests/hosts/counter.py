@@ -38,6 +38,10 @@ class Counter:
     def restart(self):
         """Waits for a new boot of the guest, checks that it has every acknowledged write, and counts on."""
         wait_for("the guest to restart", lambda: self.fleet.boot_id(self.vm) != self.boot)
+        self.resume()
+
+    def resume(self):
+        """Checks that a guest which has stopped counting has every acknowledged write, and counts on."""
         stored = int(self.fleet.guest(self.vm, f"head -c 512 {DATA_DEVICE}"))
         assert stored >= self.acknowledged, "an acknowledged write is lost"
         self.acknowledged = stored

@@ -199,8 +199,10 @@ def test_vm_migrates_to_its_replica_after_its_whole_pool_has_failed(fleet, count
     fleet.cli("vm migrate db --detach")
     wait_for("the migration", lambda: fleet.host_of("db") == standby or not fleet.json("vm show db").get("migration"))
     assert fleet.host_of("db") == standby, fleet.cli("operation list")
-    counter.await_progress()
     assert fleet.boot_id("db") == counter.boot
+    # The guest's connection has ended at the NAT of its former host.
+    fleet.guest("db", "killall nc || true; sleep 5")
+    counter.resume()
     owner.cut_power()
     owner.power_on()
     assert await_sync(fleet) == (standby, owner)
