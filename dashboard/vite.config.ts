@@ -3,7 +3,7 @@
 import { fileURLToPath } from "node:url";
 import react from "@vitejs/plugin-react";
 import { defineConfig } from "vite";
-import { licences } from "./licences";
+import { licences } from "./licences.ts";
 
 const member = new URL(process.env.NOVACRON_MEMBER ?? "https://localhost:7411").origin;
 
@@ -12,13 +12,10 @@ export default defineConfig(({ mode }) => ({
   root: mode === "site" ? fileURLToPath(new URL("site", import.meta.url)) : undefined,
   plugins: [react(), licences()],
   resolve: { alias: { "~": fileURLToPath(new URL("src", import.meta.url)) } },
-  // noVNC uses top-level await, which needs ES2022.
-  optimizeDeps: { esbuildOptions: { target: "es2022" } },
   build: {
-    target: "es2022",
     assetsInlineLimit: 0,
     modulePreload: { polyfill: false },
-    rollupOptions: {
+    rolldownOptions: {
       // Without this, importing `~/ui` would put every component into the entry bundle.
       treeshake: { moduleSideEffects: (id) => !/\/src\/(ui|api)\/.*\.tsx?$/.test(id) },
     },

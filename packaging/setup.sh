@@ -4,7 +4,7 @@
 #   packaging/setup.sh build      compiler, pkg-config, libvirt's headers
 #   packaging/setup.sh lab        libvirt, QEMU and the tools that the demo and the tests drive
 #   packaging/setup.sh test       test-only tools: Open vSwitch, fincore
-#   packaging/setup.sh dashboard  Node.js and npm
+#   packaging/setup.sh dashboard  nothing: checks the version of Node.js
 #   packaging/setup.sh browser    Chromium, fonts, and tools that build the boot disk of the browser tests
 #   packaging/setup.sh check      systemd-analyze, rustfmt, clippy, cargo-deny
 #   packaging/setup.sh package    cargo-deb
@@ -171,8 +171,8 @@ require_rust() {
 }
 
 require_node() {
-    have npm && node -e 'process.exit(parseInt(process.versions.node) >= 18 ? 0 : 1)' ||
-        die "the dashboard needs npm and Node.js 18 or later"
+    have npm && node -e 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' ||
+        die "needs Node.js 26 or later with npm, which is newer than Debian's: install it from https://nodejs.org, then try again"
 }
 
 MODES="${*:-build lab}"
@@ -182,7 +182,6 @@ for mode in $MODES; do
     build) packages="$packages $BUILD" ;;
     lab) packages="$packages $LAB" ;;
     test) packages="$packages $TEST" ;;
-    dashboard) have npm || packages="$packages nodejs npm" ;;
     browser)
         packages="$packages $BROWSER_TESTS"
         have "${CHROMIUM:-/usr/bin/chromium-headless-shell}" || packages="$packages chromium-headless-shell"
@@ -199,11 +198,7 @@ for mode in $MODES; do
     pipeline) packages="$packages shellcheck" ;;
     fuzz) packages="$packages $FUZZ" ;;
     debian) packages="$packages $DEBIAN" ;;
-    integrations)
-        packages="$packages $INTEGRATIONS"
-        # Node.js packages from other sources include npm, and conflict with Debian's.
-        have npm || packages="$packages nodejs npm"
-        ;;
+    integrations) packages="$packages $INTEGRATIONS" ;;
     backup-peers) packages="$packages borgbackup e2fsprogs mtools restic syslinux" ;;
     kubernetes) packages="$packages curl iproute2 openssl procps python3 qemu-utils skopeo umoci" ;;
     ansible) packages="$packages iproute2 openssh-client procps python3-venv" ;;
@@ -213,7 +208,7 @@ for mode in $MODES; do
     versions) packages="$packages jq mmdebstrap" ;;
     fio) packages="$packages fio" ;;
     hbal) packages="$packages ganeti-htools" ;;
-    tools | coverage) ;;
+    dashboard | tools | coverage) ;;
     *) die "unknown mode '$mode': the top of $0 lists them" ;;
     esac
 done
@@ -223,7 +218,7 @@ install_packages $packages
 for mode in $MODES; do
     case "$mode" in
     build | terraform) require_rust ;;
-    dashboard) require_node ;;
+    dashboard | integrations) require_node ;;
     check | tools)
         require_rust
         install_rust_components

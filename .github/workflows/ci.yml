@@ -21,12 +21,15 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    container: rust:1-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
           fetch-depth: 0
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: make check
       - run: make check-compatibility
 
@@ -34,19 +37,22 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: make demo ONCE=1
       - run: make test
 
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    container: rust:1-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

@@ -20,7 +20,7 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    container: rust:1-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:
@@ -31,12 +31,15 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: make coverage
       - uses: actions/upload-artifact@v4
         with:
@@ -66,7 +69,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
@@ -76,6 +79,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: make test SUITE=${{ matrix.suite }} FUZZ_SECONDS=300
       - uses: actions/upload-artifact@v4
         if: always()
@@ -92,13 +98,16 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
           fetch-depth: 0
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: make bench-compare
       - uses: actions/upload-artifact@v4
         if: always()

@@ -27,13 +27,16 @@ jobs:
     permissions:
       contents: write
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
           fetch-depth: 0
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # The build scripts of dependencies run in this step, which has no key.
       - run: make release-programs
       - run: make release NOVACRON_BIN_DIR=target/programs

@@ -1,12 +1,12 @@
 #!/bin/bash
 # Runs `make demo ONCE=1` and `make test` in a Debian container that has only git, curl, a C
-# compiler and a Rust toolchain.
+# compiler, a Rust toolchain and Node.js.
 #
 #   tests/scripts/fresh-system.sh bookworm|trixie [REVISION]
 #
 # REVISION is HEAD by default; uncommitted changes are not included.
 # Needs root, debootstrap and systemd-nspawn. The system shares this machine's network, and gets
-# CAP_NET_ADMIN for the lab's network namespaces. Its Rust toolchain is this machine's, read only.
+# CAP_NET_ADMIN for the lab's network namespaces. Rust and Node.js are this machine's, read only.
 # The base system and the log are kept in target/fresh. Fails when the demo
 # takes longer than DEMO_SECONDS after the build.
 set -euo pipefail
@@ -42,10 +42,10 @@ git clone --quiet --no-hardlinks --no-checkout . "$root/novacron"
 git -C "$root/novacron" checkout --quiet --detach "$REVISION"
 
 # Copy the host's registry configuration and CA certificates.
-mkdir -p "$root/opt/rust" "$root/root/.cargo"
+mkdir -p "$root/opt/rust" "$root/opt/node" "$root/root/.cargo"
 cargo_config=${CARGO_HOME:-$HOME/.cargo}/config.toml
 [ ! -e "$cargo_config" ] || cp "$cargo_config" "$root/root/.cargo/"
-! command -v npm >/dev/null || echo "registry=$(npm config get registry)" >"$root/root/.npmrc"
+echo "registry=$(npm config get registry)" >"$root/root/.npmrc"
 cp -r /usr/local/share/ca-certificates/. "$root/usr/local/share/ca-certificates/" 2>/dev/null || true
 
 cat >"$root/steps.sh" <<'STEPS'
@@ -69,8 +69,9 @@ status=0
 # system calls are not on the allowlist of systemd-nspawn 252.
 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network systemd-nspawn --quiet --directory="$root" --as-pid2 --register=no --keep-unit --pipe \
     --capability=CAP_NET_ADMIN --bind=/dev/fuse --resolv-conf=copy-host --bind-ro="$(rustc --print sysroot):/opt/rust" \
+    --bind-ro="$(node --print 'path.resolve(process.execPath, "../..")'):/opt/node" \
     --system-call-filter='landlock_create_ruleset landlock_add_rule landlock_restrict_self' \
-    --setenv=HOME=/root --setenv=PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin \
+    --setenv=HOME=/root --setenv=PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/node/bin \
     /bin/bash /steps.sh </dev/null 2>&1 | stamp >"$DIR/log" || status=$?
 
 # Time the demo from the end of the build to the start of the tests.

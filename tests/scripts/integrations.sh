@@ -23,7 +23,7 @@ install_from_conda() {
 if [ "${1-}" != --default ]; then install_from_conda minio minio-server; fi
 if [ "${1-}" = --minio ]; then exec "${@:2}"; fi
 if [ ! -d "$dir/node_modules/oidc-provider" ]; then
-    npm install --prefix "$dir" --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1
+    npm install --prefix "$dir" --ignore-scripts --no-audit --no-fund oidc-provider@9.17.0
 fi
 if [ ! -x "$dir/python/bin/moto_server" ]; then
     python3 -m venv "$dir/python"

@@ -10,14 +10,15 @@ import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import cdx from "@cyclonedx/cyclonedx-library";
 import { PackageURL } from "packageurl-js";
+import parseSpdxExpression from "spdx-expression-parse";
 
-const { Enums, Factories, Models, Serialize, Spec, Validation } = cdx;
-const licenses = new Factories.LicenseFactory();
+const { Contrib, Enums, Models, Serialize, Spec, Validation } = cdx;
+const licenses = new Contrib.License.Factories.LicenseFactory(parseSpdxExpression);
 
 function component(ecosystem, name, version, license) {
   const [bare, scope] = name.split("/").reverse();
-  const purl = new PackageURL(ecosystem, scope, bare, version);
-  const made = new Models.Component(Enums.ComponentType.Library, name, { version, purl, bomRef: purl.toString() });
+  const purl = new PackageURL(ecosystem, scope, bare, version).toString();
+  const made = new Models.Component(Enums.ComponentType.Library, name, { version, purl, bomRef: purl });
   // Old crates separate alternatives with a slash.
   if (license) made.licenses.add(licenses.makeFromString(license.replace(/ ?\/ ?/g, " OR ")));
   return made;
