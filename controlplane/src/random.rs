@@ -3,8 +3,8 @@
 use novacron_protocol::Timestamp;
 use novacron_protocol::identity::secret::Secret;
 use novacron_protocol::site::credential::SiteSecret;
-use rand::TryRngCore as _;
-use rand::rngs::OsRng;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use uuid::Uuid;
 
 /// Generates a UUID v7. These ids sort by creation time, as far as the members' clocks agree.
@@ -26,7 +26,7 @@ pub(crate) fn site_secret() -> SiteSecret {
 /// fallback.
 fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    OsRng.try_fill_bytes(&mut bytes).expect("the kernel's random source does not fail");
+    SysRng.try_fill_bytes(&mut bytes).expect("the kernel's random source does not fail");
     bytes
 }
 

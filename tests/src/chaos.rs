@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use novacron_protocol::vm::TargetState;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

@@ -10,3 +10,5 @@ pub mod revocation;
 pub(crate) mod signature;
 pub(crate) mod tls;
 pub mod trust;
+
+pub use tls::crypto_provider;

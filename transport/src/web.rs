@@ -181,7 +181,7 @@ async fn upgrade(stream: TcpStream, host: &str) -> Result<TunnelPipe, tungstenit
     let next_hop = stream.peer_addr()?;
     let name =
         ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::pki::crypto_provider();
     let verifier = AnyCertificate(provider.signature_verification_algorithms.supported_schemes());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -1,7 +1,7 @@
 //! Seeded random streams for loss, reordering, duplication and jitter.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 /// A reproducible stream of random numbers.
 #[derive(Debug, Clone)]

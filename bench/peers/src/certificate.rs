@@ -29,14 +29,17 @@ impl Secret {
 
 /// Generates a certificate and writes it, without its key, to `dir`.
 pub(crate) fn make(dir: &Path) -> Result<Secret> {
-    let made = rcgen::generate_simple_self_signed([NAME.to_owned()]).context("create a key")?;
+    // The same curve as NovaCron's. rcgen's default is P-384 from 0.14.12, which is slower.
+    let key =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("create a key")?;
+    let certificate = rcgen::CertificateParams::new([NAME.to_owned()])?.self_signed(&key)?;
     let path = dir.join(FILE);
-    fs::write(&path, made.cert.pem()).with_context(|| format!("write {}", path.display()))?;
+    fs::write(&path, certificate.pem()).with_context(|| format!("write {}", path.display()))?;
     Ok(Secret {
-        certificate: made.cert.der().clone(),
-        key: PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()),
-        certificate_pem: made.cert.pem(),
-        key_pem: made.signing_key.serialize_pem(),
+        certificate: certificate.der().clone(),
+        key: PrivatePkcs8KeyDer::from(key.serialize_der()),
+        certificate_pem: certificate.pem(),
+        key_pem: key.serialize_pem(),
     })
 }
 

@@ -71,6 +71,7 @@ impl CongestionAlgorithm {
 #[tokio::main]
 async fn main() -> ExitCode {
     // s2n-quic links a second crypto provider, so rustls needs an explicit default.
+    #[expect(deprecated, reason = "the peers use the same cryptography as NovaCron")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let arguments = Arguments::parse();
     let done = match &arguments.end {

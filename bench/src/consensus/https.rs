@@ -60,7 +60,7 @@ impl AdminContext {
         let host: HostView = http.get(&url)?;
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes())?)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = novacron_http::crypto_provider();
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

@@ -119,7 +119,7 @@ fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
     // Remove duplicate pages from the memory dump: freed guest pages all hold the same pattern and
     // would inflate the compression ratio.
     let mut seen = HashSet::new();
-    let distinct = memory.chunks_exact(PAGE_BYTES).filter(|page| seen.insert(*page));
+    let distinct = memory.as_chunks::<PAGE_BYTES>().0.iter().filter(|page| seen.insert(*page));
     Ok(distinct.flatten().copied().collect())
 }
 

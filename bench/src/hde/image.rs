@@ -32,9 +32,12 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
     let blocks = len / BLOCK;
     let picks = noise(2, 8 * blocks);
     // Change each block of the disk image independently with probability 1/100.
-    let picked = picks.chunks_exact(8).enumerate().filter(|(_, pick)| {
-        u64::from_le_bytes((*pick).try_into().expect("chunks of eight")) % 100 == 0
-    });
+    let picked = picks
+        .as_chunks()
+        .0
+        .iter()
+        .enumerate()
+        .filter(|(_, pick)| u64::from_le_bytes(**pick) % 100 == 0);
     let mut count = 0;
     for (at, _) in picked {
         changed[at * BLOCK..][..BLOCK].copy_from_slice(&noise(3 + at as u64, BLOCK));

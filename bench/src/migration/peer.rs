@@ -42,8 +42,11 @@ pub(super) fn write_certificates(dirs: &[impl AsRef<Path>], addresses: &[Ipv4Add
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, "authority");
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
-    let key = KeyPair::generate()?;
+    let authority = CertifiedIssuer::self_signed(
+        authority,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    )?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let names: Vec<String> = addresses.iter().map(Ipv4Addr::to_string).collect();
     let certificate = CertificateParams::new(names)?.signed_by(&key, &authority)?;
     for dir in dirs.iter().map(AsRef::as_ref) {

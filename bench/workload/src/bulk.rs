@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
 
 /// Iterator that yields a bulk stream's header and then data chunks until a deadline.

@@ -102,7 +102,7 @@ impl Client {
         tcp.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.roots.iter().map(|it| CertificateDer::from(it.der())));
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = novacron_http::crypto_provider();
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?

@@ -1,6 +1,6 @@
 //! Round-trip and corruption tests for backup files.
 
-use std::io::{Cursor, Read as _, Write as _};
+use std::io::Cursor;
 
 use novacron_protocol::cluster::ClusterCounts;
 use novacron_protocol::{ByteCount, Digest, LogIndex, Timestamp, UtcTime};

@@ -49,6 +49,7 @@ pub(crate) fn document(table: &RouteTable) -> String {
             }
         }
     }
+    normalize::references(&mut document["components"]["schemas"]);
     normalize::share_manifest_specs(&mut document["components"]["schemas"]);
     bounds::bound_schemas(&mut document["components"]["schemas"]);
     normalize::schemas(&mut document);
@@ -57,6 +58,7 @@ pub(crate) fn document(table: &RouteTable) -> String {
 
 fn operation(group: &RouteGroup, route: &Route) -> Value {
     let mut operation = route.operation.clone();
+    normalize::references(&mut operation);
     // Prefix the OpenAPI operation id with the route group's tag, because the ids must be unique
     // and handler names repeat across groups.
     let name = route.operation["operationId"].as_str().unwrap_or_default();

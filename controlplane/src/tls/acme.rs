@@ -163,7 +163,7 @@ impl AcmeClient {
 fn challenge_certificate(name: &str, sha256: &[u8]) -> Result<CertifiedKey, CertificateError> {
     let mut params = CertificateParams::new([name.to_owned()])?;
     params.custom_extensions.push(CustomExtension::new_acme_identifier(sha256));
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let chain = vec![params.self_signed(&key)?.der().clone()];
     // `CertifiedKey::from_der` would reject the certificate for its unknown critical extension.
     let key = any_supported_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;

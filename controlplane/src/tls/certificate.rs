@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use novacron_protocol::{Millis, Timestamp};
 use rustls::client::verify_server_name;
-use rustls::crypto::ring::default_provider;
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
@@ -71,7 +70,8 @@ impl ServerCertificate {
         let (not_before, not_after) =
             chain.first().and_then(|leaf| validity(leaf)).ok_or(CertificateError::Chain)?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| CertificateError::Key)?;
-        let certified = Arc::new(CertifiedKey::from_der(chain, key, &default_provider())?);
+        let certified =
+            Arc::new(CertifiedKey::from_der(chain, key, &novacron_http::crypto_provider())?);
         Ok(Self { certified, not_before, not_after })
     }
 

@@ -11,7 +11,6 @@ use novacron_controlplane::clock::Clock;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::{api, tls};
 use rcgen::{CertificateParams, KeyPair};
-use rustls::crypto::ring::default_provider;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -53,7 +52,7 @@ impl TestServer {
         let ipv6 = runtime.block_on(TcpListener::bind(("::1", address.port())));
         let config: Config = serde_json::from_value(configure(address.port())).unwrap();
         let key = PrivateKeyDer::from_pem_slice(cluster.key.as_bytes()).unwrap();
-        let base = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let base = ServerConfig::builder_with_provider(novacron_http::crypto_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
@@ -71,7 +70,7 @@ impl TestServer {
     fn handshake(&self, name: &'static str, root: &str) -> Option<TcpStream> {
         let mut roots = RootCertStore::empty();
         roots.add(der(root)).unwrap();
-        let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let config = ClientConfig::builder_with_provider(novacron_http::crypto_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)

@@ -227,7 +227,7 @@ macro_rules! bounds {
                     }
                 })*)?
                 // This only makes the compiler check the names.
-                $($(let _ = matches!(self, Self $(::$text_variant)? { $text: _, .. });)*)?
+                $($(#[allow(clippy::unneeded_wildcard_pattern)] let _ = matches!(self, Self $(::$text_variant)? { $text: _, .. });)*)?
                 $($(errors.extend(self.$nested.breaches().into_iter().map(|error| error.within(stringify!($nested))));)*)?
                 errors
             }

@@ -38,7 +38,7 @@ fn write_rows(
 ) {
     let fields: BTreeMap<_, _> = object["properties"].as_object().into_iter().flatten().collect();
     for (name, field) in fields {
-        // The JSON schema of an `Option<T>` field is `oneOf: [null, T]`. Extract `T`.
+        // The JSON schema of an `Option<T>` field is `oneOf: [T, null]`. Extract `T`.
         let mut variants = field["oneOf"].as_array().into_iter().flatten();
         let field = variants.find(|variant| variant["type"] != "null").unwrap_or(field);
         let is_list = field["type"] == "array";

@@ -4,6 +4,7 @@ pub mod proxy;
 
 use std::sync::Arc;
 
+use rustls::crypto::CryptoProvider;
 use ureq::config::ConfigBuilder;
 use ureq::http::{Request, Response};
 use ureq::middleware::MiddlewareNext;
@@ -12,6 +13,15 @@ use ureq::typestate::AgentScope;
 use ureq::{Body, RequestExt as _, SendBody};
 
 use crate::proxy::ProxySettings;
+
+/// Returns the algorithms for TLS, which are those of ring.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, and deny.toml bans the alternative"
+)]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// Reads the system's CA certificates. Skips those that cannot be read.
 pub fn system_roots() -> Vec<Certificate<'static>> {
@@ -25,7 +35,7 @@ pub fn system_roots() -> Vec<Certificate<'static>> {
 pub fn config(roots: &[Certificate<'static>]) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::new_with_certs(roots))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(crypto_provider())
         .build();
     ureq::Agent::config_builder()
         .tls_config(tls)

@@ -340,8 +340,12 @@ impl Host {
         let mut response: serde_json::Value = serde_json::from_str(&response)?;
         let (status, hex): (u8, String) = serde_json::from_value(response["return"].take())?;
         let digits: Vec<u32> = hex.chars().filter_map(|digit| digit.to_digit(16)).collect();
-        let output: String =
-            digits.chunks_exact(2).filter_map(|it| char::from_u32(it[0] * 16 + it[1])).collect();
+        let output: String = digits
+            .as_chunks()
+            .0
+            .iter()
+            .filter_map(|[high, low]| char::from_u32(high * 16 + low))
+            .collect();
         ensure!(status == 0, "`{script}` exited with status {status} in the guest: {output}");
         Ok(output)
     }

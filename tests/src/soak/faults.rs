@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fmt, thread};
 
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 

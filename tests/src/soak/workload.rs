@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use novacron_api::operation::OperationStatus;
 use novacron_api::schedule::RunList;
 use novacron_protocol::schedule::RunState;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::CONVERGE_LIMIT;

@@ -18,7 +18,7 @@ use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn run_rounds(default_rounds: u64) -> Result<()> {
     let rounds = number("NOVACRON_ROUNDS")?.unwrap_or(default_rounds);

@@ -49,7 +49,7 @@ fn migrate_repeatedly(default_rounds: usize) -> Result<()> {
                 let ticks = ticks(&console);
                 let whole =
                     ticks.first() <= Some(&(last_tick + 1)) && ticks.last() > Some(&last_tick);
-                Ok(Some(console).filter(|_| whole))
+                Ok(whole.then_some(console))
             })?;
             assert!(!console.contains(guest::DAMAGED), "{console}");
             let ticks = ticks(&console);

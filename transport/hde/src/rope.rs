@@ -87,8 +87,8 @@ impl Buf for Rope {
         if let Some(front) = self.pieces.front_mut().filter(|front| front.len() > len) {
             return front.split_to(len);
         }
-        if self.pieces.front().is_some_and(|front| front.len() == len) {
-            return self.pieces.pop_front().expect("the front buffer was just checked");
+        if let Some(front) = self.pieces.pop_front_if(|front| front.len() == len) {
+            return front;
         }
         let mut joined = BytesMut::with_capacity(len);
         while joined.len() < len {

@@ -259,8 +259,17 @@ impl IdentityStore {
     }
 }
 
+/// Returns the algorithms for TLS, which are those of ring.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, and deny.toml bans the alternative"
+)]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = Arc::unwrap_or_clone(crypto_provider());
     // Prefer AES-128: it takes 10 rounds instead of AES-256's 14, and TLS 1.3 mandates it.
     let first = CipherSuite::TLS13_AES_128_GCM_SHA256;
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != first);

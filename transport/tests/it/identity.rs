@@ -84,7 +84,7 @@ fn missing_and_damaged_identity_errors_include_a_hint() {
 #[test]
 fn only_the_key_of_a_request_is_used() {
     let cluster = Cluster::new();
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["root.example".into()]).unwrap();
     params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
     let uri = format!("spiffe://{}/member/1", cluster.authority.cluster());
@@ -149,7 +149,7 @@ fn a_member_serves_https_with_its_certificate() {
     let store = IdentityStore::new(cluster.member(1));
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from(cluster.authority.certificate().to_vec())).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = novacron_transport::pki::crypto_provider();
     let client = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -29,7 +29,7 @@ pub(crate) struct RawClient {
 impl RawClient {
     /// Creates a QUIC client with a valid host certificate from `cluster`. Its host ID is 9.
     pub(crate) fn of(cluster: &Cluster) -> Self {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let csr = rcgen::CertificateParams::default().serialize_request(&key).unwrap();
         let signed = cluster.authority.sign_host(csr.der(), host_id(9), DAY).unwrap();
         let config = builder()
@@ -192,7 +192,7 @@ impl AsyncUdpSocket for ResetFilter {
 }
 
 fn builder() -> rustls::ConfigBuilder<rustls::ClientConfig, rustls::client::WantsClientCert> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = novacron_transport::pki::crypto_provider();
     rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

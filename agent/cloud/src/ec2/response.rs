@@ -34,7 +34,7 @@ pub(super) fn parse<T>(
     let root = document.root_element();
     if status == 200 {
         let is_expected = root.tag_name().name().strip_suffix("Response") == Some(action);
-        return Some(root).filter(|_| is_expected).and_then(read).ok_or_else(unreadable);
+        return is_expected.then_some(root).and_then(read).ok_or_else(unreadable);
     }
     let error = root.descendants().find(|it| it.tag_name().name() == "Error");
     let code = error.and_then(|error| text_of(error, "Code")).ok_or_else(unreadable)?;

@@ -127,7 +127,7 @@ impl LeaseConsensus {
         let mut times: Vec<Duration> = record.voters.iter().filter_map(granted).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
         let lease = times.get(rank).map(|sent| HostLease::starting_at(*sent, record.duration));
-        let inherited = Some(self.inherited.1).filter(|_| record.version <= self.inherited.0);
+        let inherited = (record.version <= self.inherited.0).then_some(self.inherited.1);
         lease.unwrap_or_default().longer(inherited.unwrap_or_default())
     }
 

@@ -41,8 +41,9 @@ impl DiskPages {
                 let len = read - read % PAGE_BYTES;
                 self.offset = offset + len as u64;
                 self.bytes_left = self.bytes_left.saturating_sub(len as u64);
-                let pages = self.part[..len].chunks_exact(PAGE_BYTES);
-                return Some(pages.filter(|page| **page != [0; PAGE_BYTES]).collect());
+                let (pages, _) = self.part[..len].as_chunks();
+                let used = pages.iter().filter(|page| **page != [0; PAGE_BYTES]);
+                return Some(used.map(<[u8; PAGE_BYTES]>::as_slice).collect());
             }
             self.files.pop();
             self.offset = 0;

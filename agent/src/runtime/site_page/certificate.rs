@@ -11,7 +11,6 @@ use std::{fs, io};
 use novacron_protocol::Name;
 use rcgen::{CertificateParams, DnType, KeyPair};
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -38,7 +37,7 @@ fn read_or_create(path: &Path, host: &Name) -> io::Result<Vec<u8>> {
 
 /// The certificate has rcgen's default validity, from 1975 to 4096.
 fn generate(host: &Name) -> Result<String, rcgen::Error> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::new(vec![host.to_string()])?;
     params.distinguished_name.push(DnType::CommonName, host.as_str());
     let certificate = params.self_signed(&key)?;
@@ -49,7 +48,7 @@ fn server_config(pem: &[u8]) -> io::Result<Arc<ServerConfig>> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let chain = chain.map_err(io::Error::other)?;
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(io::Error::other)?;
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ServerConfig::builder_with_provider(novacron_http::crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .with_no_client_auth()

@@ -22,19 +22,19 @@ const SECTOR_BYTES: u64 = 512;
 const TAP_PREFIXES: [&str; 2] = ["vnet", "macvtap"];
 
 pub(super) struct KernelReader {
-    system: System,
+    system: Option<System>,
     usage: SharedUsage,
 }
 
 impl KernelReader {
     pub(super) fn new(usage: SharedUsage) -> Self {
-        Self { system: System::new(), usage }
+        Self { system: System::new().ok(), usage }
     }
 
     pub(super) fn read(&mut self) -> Readings {
         let mut readings = read_host(Path::new("/"));
         read_process(&mut readings);
-        let system = &mut self.system;
+        let Some(system) = &mut self.system else { return readings };
         system.refresh_cpu_usage();
         system.refresh_memory();
         // sysinfo returns zeros if it cannot read /proc/meminfo.

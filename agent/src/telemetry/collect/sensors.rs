@@ -16,7 +16,7 @@ use super::reader::{DEVICES_MAX, DISCOVERY_INTERVAL};
 pub(super) struct SensorReader {
     /// Path of `/sys/class`.
     classes: PathBuf,
-    temperatures: Components,
+    temperatures: Option<Components>,
     power: BTreeMap<String, PowerSensor>,
     /// Time and microjoules of each energy counter's previous reading.
     energy: BTreeMap<String, (Duration, u64)>,
@@ -33,7 +33,7 @@ impl SensorReader {
     pub(super) fn new(classes: PathBuf) -> Self {
         Self {
             classes,
-            temperatures: Components::new(),
+            temperatures: None,
             power: BTreeMap::new(),
             energy: BTreeMap::new(),
             next_discovery: Duration::ZERO,
@@ -51,11 +51,9 @@ impl SensorReader {
         // Energy is read close to `now`, before the temperatures, which can be slow.
         self.read_power(now, &mut readings);
         if must_discover {
-            self.temperatures = Components::new();
-            // Removing unlisted sensors would also remove thermal zones in sysinfo 0.37.
-            self.temperatures.refresh(false);
+            self.temperatures = Components::new_with_refreshed_list().ok();
         }
-        for sensor in self.temperatures.list_mut().iter_mut().take(DEVICES_MAX) {
+        for sensor in self.temperatures.iter_mut().flatten().take(DEVICES_MAX) {
             sensor.refresh();
             // Thermal zones have only an id.
             let label = Some(sensor.label()).filter(|label| !label.is_empty()).or(sensor.id());

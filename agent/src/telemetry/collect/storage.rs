@@ -69,7 +69,7 @@ impl StorageReader {
 /// many bind mounts.
 fn local_mounts() -> Vec<(PathBuf, Option<u64>)> {
     let disks = Disks::new_with_refreshed_list_specifics(DiskRefreshKind::nothing());
-    let mut local: Vec<&Disk> = disks.list().iter().filter(|disk| is_local(disk)).collect();
+    let mut local: Vec<&Disk> = disks.iter().flatten().filter(|disk| is_local(disk)).collect();
     local.sort_by_key(|disk| disk.mount_point().as_os_str().len());
     let mut seen = BTreeSet::new();
     local.retain(|disk| seen.insert(disk.name().to_owned()));

@@ -221,7 +221,7 @@ fn each_host_waits_for_the_maintenance_window_of_its_own_site() {
 #[test]
 fn each_health_gate_rolls_back_the_canary_and_then_the_member() {
     let cases: [(Defect, &str); 6] = [
-        (|node, _, it| Some(it).filter(|_| node == MEMBER), "does not respond"),
+        (|node, _, it| (node == MEMBER).then_some(it), "does not respond"),
         (
             |node, _, it| {
                 Some(if node == MEMBER {
@@ -273,7 +273,7 @@ fn each_health_gate_rolls_back_the_canary_and_then_the_member() {
 
 #[test]
 fn tolerated_failure_and_disconnected_host_do_not_stop_the_others() {
-    let defect: Defect = |id, _, report| Some(report).filter(|_| id != node(2));
+    let defect: Defect = |id, _, report| (id != node(2)).then_some(report);
     let mut cluster = Cluster { defect, ..Cluster::new(6) };
     let hosts = vec![(host(1), Connectivity::Disconnected)];
     cluster.lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();

@@ -94,11 +94,10 @@ impl Directory {
         let (trusted, mut roots) =
             (trusted_roots(config.ca_file.as_deref())?, RootCertStore::empty());
         roots.add_parsable_certificates(trusted.iter().map(|it| it.der().into()));
-        let tls =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
-                .with_safe_default_protocol_versions()?
-                .with_root_certificates(roots)
-                .with_no_client_auth();
+        let tls = ClientConfig::builder_with_provider(novacron_http::crypto_provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         Ok(Arc::new(Self {
             config,
             bind_password: password.trim_end_matches(['\r', '\n']).to_owned(),

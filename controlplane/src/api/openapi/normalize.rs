@@ -2,6 +2,26 @@
 
 use serde_json::{Value, json};
 
+/// Gives every reference within `value` the form of the published API, which the other steps expect:
+/// `null` is the first choice, and a default is next to a `oneOf`, because client generators ignore
+/// keywords next to a `$ref`.
+pub(super) fn references(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(references),
+        Value::Object(fields) => {
+            fields.values_mut().for_each(references);
+            if let Some(Value::Array(choices)) = fields.get_mut("oneOf") {
+                choices.sort_by_key(|choice| choice["type"] != "null");
+            } else if fields.contains_key("$ref")
+                && let Some(default) = fields.remove("default")
+            {
+                *value = json!({ "default": default, "oneOf": [fields] });
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Replaces the copy of the spec in each `ResourceManifest_SPEC` schema with a reference, so that
 /// each spec has one schema to bound and one type in generated clients.
 pub(super) fn share_manifest_specs(schemas: &mut Value) {

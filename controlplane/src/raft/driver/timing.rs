@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use novacron_protocol::limits::MEMBERS_MAX;
 use novacron_protocol::{MemberId, Term};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 
 /// The Raft tick is lengthened so that a network round trip lasts at most this many ticks. With the

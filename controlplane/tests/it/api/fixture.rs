@@ -618,7 +618,7 @@ pub(crate) fn agent(authority: &ClusterAuthority) -> ureq::Agent {
     let ca = ureq::tls::Certificate::from_der(authority.certificate()).to_owned();
     let tls = ureq::tls::TlsConfig::builder()
         .root_certs(ureq::tls::RootCerts::new_with_certs(&[ca]))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(novacron_http::crypto_provider())
         .build();
     ureq::Agent::config_builder()
         .tls_config(tls)

@@ -36,7 +36,7 @@ fn with_timeout<T>(work: impl Future<Output = T>) -> T {
 async fn dial(member: &TestMember, address: SocketAddr) -> TlsStream<TcpStream> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(member.authority.certificate().to_vec().into()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = novacron_http::crypto_provider();
     let tls = rustls::ClientConfig::builder_with_provider(provider);
     let tls = tls.with_safe_default_protocol_versions().unwrap();
     let mut tls = tls.with_root_certificates(roots).with_no_client_auth();

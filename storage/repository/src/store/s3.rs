@@ -232,9 +232,8 @@ impl ObjectStore for S3Store {
                 let key = entry.key.strip_prefix(&self.prefix);
                 // Other tools create placeholders for folders.
                 let Some(key) = key.filter(|key| check_key(key).is_ok()) else { continue };
-                let modified = entry.last_modified.and_then(|at| at.parse::<Timestamp>().ok());
                 let (size, at) =
-                    entry.size.zip(modified).ok_or_else(|| self.malformed("listing"))?;
+                    entry.size.zip(entry.last_modified).ok_or_else(|| self.malformed("listing"))?;
                 let modified_ms = u64::try_from(at.as_millisecond()).unwrap_or(0);
                 objects.push(ObjectInfo { key: key.to_owned(), size, modified_ms });
             }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use uuid::Uuid;
 
 /// A deterministic random number generator.

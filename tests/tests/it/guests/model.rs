@@ -23,7 +23,7 @@ use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng as _, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use state::Model;
 use steps::{FAULT_WEIGHTS, Verb, WEIGHTS};
 

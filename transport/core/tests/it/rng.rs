@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 #[derive(Debug, Clone)]
 pub(crate) struct TestRng(SplitMix64);

@@ -94,8 +94,10 @@ impl Chunker {
         }
         let mut view = self.pending.copy_to_bytes(self.pending.len().min(VIEW_BYTES));
         let is_last = finished == EndOfInput::Yes && self.pending.is_empty();
+        // FastCDC scans pairs of bytes, and takes only even sizes.
+        let [min, mean, max] = [len / 4, len, len * 4].map(|size| size as usize & !1);
         let cuts: Vec<usize> =
-            FastCDC::new(&view, len / 4, len, len * 4).map(|chunk| chunk.length).collect();
+            FastCDC::new(&view, min, mean, max).map(|chunk| chunk.length).collect();
         // Unless the input has ended, the last chunk may be cut short by the end of the buffer.
         // Keep its bytes for the next scan.
         let complete = if is_last { cuts.len() } else { cuts.len() - 1 };

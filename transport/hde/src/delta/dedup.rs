@@ -179,7 +179,7 @@ impl OpenFrame {
 }
 
 fn put(out: &mut [u8], fields: [u32; 3]) {
-    for (slot, field) in out.chunks_exact_mut(4).zip(fields) {
-        slot.copy_from_slice(&field.to_le_bytes());
+    for (slot, field) in out.as_chunks_mut().0.iter_mut().zip(fields) {
+        *slot = field.to_le_bytes();
     }
 }

@@ -14,7 +14,7 @@ use novacron_link::{LinkConfig, Loss, Rate, Reorder};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount};
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
 use super::harness::{CLIENT, Harness, IDLE, SERVER, SimPeer, WriterMode};
 

@@ -17,7 +17,7 @@ use novacron_protocol::scheduling::rules::{
 use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::{ByteCount, Digest, HostId, ImageId, Labels, Timestamp, VcpuCount};
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 use crate::fixture::{Fixture, host, image, name, new_image, new_vm, operation, vm};
 

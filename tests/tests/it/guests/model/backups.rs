@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use novacron_api::backup::BackupView;
 use novacron_protocol::backup::catalog::BackupState;
 use novacron_tests::wait;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 
 use super::state::{Model, TIMEOUT};

@@ -10,7 +10,7 @@ use novacron_api::vm::VmView;
 use novacron_protocol::vm::VmStatus;
 use novacron_tests::lab::hypervisor::virsh;
 use novacron_tests::lab::{Lab, guest};
-use rand::RngCore;
+use rand::Rng;
 use rand::rngs::StdRng;
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use novacron_protocol::vm::Nic;
 use novacron_protocol::vm::VmStatus::{Paused, Running, Stopped};
 use novacron_tests::wait;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::state::{Model, ROOT, SECTOR, Snapshot, TIMEOUT, Volume, in_guest, macs};

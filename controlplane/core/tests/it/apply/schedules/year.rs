@@ -18,7 +18,7 @@ use novacron_protocol::vm::{HaPolicy, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{Generation, HostId, Labels, ObjectId, Timestamp};
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 use super::create;
 use crate::fixture::{Fixture, host, new_vm, vm};
