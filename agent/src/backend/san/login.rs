@@ -25,7 +25,7 @@ const NODE_DIRS: [&str; 2] = ["/var/lib/iscsi/nodes", "/etc/iscsi/nodes"];
 /// Reconnects for ever, and fails I/O after 5 s without a path.
 const NVME_OPTIONS: &str = "transport=tcp,ctrl_loss_tmo=-1,fast_io_fail_tmo=5,reconnect_delay=2";
 const NVME_CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Number of seconds to wait for the device of a new session.
+/// Number of seconds to wait for the device of a new session or a new LUN.
 const SCAN_SECONDS: u32 = 10;
 
 /// Returns the pool's device. Starts no program.
@@ -70,17 +70,25 @@ pub(super) fn connect(location: &PoolBackend, secret: Option<&PoolSecret>) -> io
             result.map_err(|it| io::Error::other(format!("cannot log in at {portal}: {it}"))),
         );
     }
-    let mut waits = if results.iter().any(|it| matches!(it, Ok(true))) { SCAN_SECONDS } else { 0 };
+    let has_logged_in = results.iter().any(|it| matches!(it, Ok(true)));
     if results.iter().all(Result::is_err) {
         results.into_iter().collect::<io::Result<Vec<_>>>()?;
     }
+    // A rescan adds a unit at once, but its disk and multipath device only later.
+    let units = || match location {
+        PoolBackend::Iscsi { target, lun, .. } => iscsi_units(target, *lun).count(),
+        _ => 0,
+    };
+    let (known_units, mut waits) = (units(), SCAN_SECONDS);
     let lun = loop {
         let assembled = match location {
             PoolBackend::Iscsi { target, lun, .. } => assemble(target, *lun),
             _ => Ok(()),
         };
         match assembled.and_then(|()| find(location)) {
-            Err(_) if waits > 0 => thread::sleep(Duration::from_secs(1)),
+            Err(_) if waits > 0 && (has_logged_in || units() > known_units) => {
+                thread::sleep(Duration::from_secs(1));
+            }
             found => break found?,
         }
         waits -= 1;
@@ -113,12 +121,17 @@ fn portal_of(session: &Path) -> Option<SocketAddr> {
     Some((address, attribute(&dir, "persistent_port").parse().ok()?).into())
 }
 
-fn iscsi_disks(target: &str, lun: u16) -> Vec<Lun> {
-    // The directories are `device/targetH:C:T/H:C:T:LUN/block/NAME`.
+/// Returns the LUN's directory `device/targetH:C:T/H:C:T:LUN` in each session that has it.
+fn iscsi_units(target: &str, lun: u16) -> impl Iterator<Item = PathBuf> {
     let targets = sessions(target).into_iter().flat_map(|it| entries(it.join("device")));
-    let units =
-        targets.flat_map(entries).filter(|it| it.to_string_lossy().ends_with(&format!(":{lun}")));
-    units.flat_map(|it| entries(it.join("block"))).map(|it| Lun::of(&it)).collect()
+    targets.flat_map(entries).filter(move |it| it.to_string_lossy().ends_with(&format!(":{lun}")))
+}
+
+fn iscsi_disks(target: &str, lun: u16) -> Vec<Lun> {
+    iscsi_units(target, lun)
+        .flat_map(|it| entries(it.join("block")))
+        .map(|it| Lun::of(&it))
+        .collect()
 }
 
 /// Makes a multipath device of the LUN's disks, even if there is only one.
