@@ -147,6 +147,13 @@ async fn restore_vm(
             let command = TrashCommand::RestoreInPlace { entry: entry.id, start, operation };
             return Ok(restored(&ctx.change(command).await?, Vec::new()));
         }
+        // A SAN can take longer than clients wait for one response, so they are told to retry.
+        (TrashDestination::Original, _) if !is_removed(&state) => {
+            let detail = format!("the disks of {entry} are still being moved to the trash");
+            return Err(
+                ApiError::new(ProblemCode::Unavailable, detail).retry_after(Duration::from_secs(1))
+            );
+        }
         (TrashDestination::Original, _) => state.undeleted_spec(&entry)?,
         (TrashDestination::Copy, _) => {
             let (mut spec, mut warnings) = state.copied_spec(&entry)?;
