@@ -123,7 +123,9 @@ def test_pool_outlasts_a_restart_of_the_target_with_a_larger_lun_and_a_power_cut
         fleet.target.start()
         counter.await_progress()
         assert fleet.boot_id("db") == counter.boot
-        assert "Write Exclusive" in host.run(f"sg_persist --read-reservation /dev/disk/by-id/wwn-*0001000{POOL_LUN}")
+        # The guest can write before the host's next check of the pool finds the reservation gone.
+        reservation = f"sg_persist --read-reservation /dev/disk/by-id/wwn-*0001000{POOL_LUN}"
+        wait_for("the reservation", lambda: "Write Exclusive" in host.run(reservation), timeout_s=LEASE_S)
         wait_for("the new space", lambda: fleet.json("pool show san")["capacity"] != capacity)
 
         host.run("sync")
