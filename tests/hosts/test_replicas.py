@@ -124,6 +124,11 @@ def test_running_vm_is_converted_changed_and_migrated_without_a_copy(fleet):
     assert (fleet.boot_id("db"), fleet.read("db")) == (boot, old)
 
 
+def test_new_ha_vm_starts_with_a_replica(fleet):
+    fleet.create("db", "--ha --pool fast")
+    await_sync(fleet)
+
+
 def test_stale_replica_is_never_promoted_by_itself(fleet, counter):
     owner, standby = await_sync(fleet)
     with without_drbd(standby):
@@ -188,6 +193,29 @@ def test_failed_disk_on_either_side_loses_no_write(fleet, counter):
     standby.power_on()
     counter.restart()
     await_sync(fleet)
+
+
+def test_guest_goes_on_after_both_disks_have_failed_in_either_order(fleet, counter):
+    owner, standby = await_sync(fleet)
+    for first, second, states in (standby, owner, "UpToDate/Diskless"), (owner, standby, "Diskless/UpToDate"):
+        # The agent must not see the order, as when two pools fill up in the same moment.
+        signal = "systemctl kill --kill-whom=main novacron-agent --signal"
+        owner.run(f"{signal} STOP")
+        repairs = {first: fail_data_disk(first)}
+        wait_for("the first failure", lambda: states in drbd(owner))
+        before = counter.acknowledged
+        wait_for("a write to one copy", lambda: counter.acknowledged > before + 1)
+        repairs[second] = fail_data_disk(second)
+        wait_for("the second failure", lambda: "Diskless/Diskless" in drbd(owner))
+        owner.run(f"{signal} CONT")
+        wait_for("the loss of the replica", lambda: "reason" in fleet.json("vm show db")["replica"])
+        for host, repair in repairs.items():
+            host.run(repair)
+        counter.await_progress()
+        assert fleet.boot_id("db") == counter.boot
+        assert await_sync(fleet) == (owner, standby)
+    owner.cut_power()
+    counter.restart()
 
 
 def test_vm_migrates_to_its_replica_after_its_whole_pool_has_failed(fleet, counter):

@@ -181,9 +181,14 @@ impl DrbdResource {
         match step {
             DrbdStep::Initialize => {
                 load_module()?;
-                edit_metadata(SYNC_PORTS.end, metadata, &["--force", "create-md"])
+                edit_metadata(SYNC_PORTS.end, metadata, &["--force", "create-md"]).map(drop)
             }
             DrbdStep::Attach { is_replica } => self.attach(devices, is_replica),
+            DrbdStep::CheckWentOnAlone => {
+                let identifiers = edit_metadata(self.require()?.port, metadata, &["get-gi"])?;
+                let error = || io::Error::other("the other copy may have later writes");
+                went_on_alone(&identifiers).then_some(()).ok_or_else(error)
+            }
             DrbdStep::Promote { .. } if self.require()?.is_primary => Ok(()),
             DrbdStep::Promote { force } => {
                 self.on_device("disk-options", &["--fencing=dont-care"])?;
@@ -403,10 +408,21 @@ pub(super) fn load_module() -> io::Result<()> {
     }
 }
 
-fn edit_metadata(minor: u16, device: &Path, args: &[&str]) -> io::Result<()> {
+fn edit_metadata(minor: u16, device: &Path, args: &[&str]) -> io::Result<String> {
     let mut command = Command::new("drbdmeta");
     command.args([&minor.to_string(), "v08"]).arg(device).arg("flex-external").args(args);
-    helper::run(PACKAGE, &mut command).map(drop)
+    helper::run(PACKAGE, &mut command)
+}
+
+/// Reads the generation identifiers `CURRENT:BITMAP:OLD:OLDER:CONSISTENT:UP_TO_DATE:...` of drbdmeta(8).
+///
+/// A primary sets `BITMAP` when it loses the other copy while its own disk works, and clears it only
+/// when that copy has caught up.
+fn went_on_alone(identifiers: &str) -> bool {
+    match Vec::from_iter(identifiers.trim().split(':'))[..] {
+        [_, bitmap, _, _, "1", "1", ..] => u64::from_str_radix(bitmap, 16).is_ok_and(|it| it != 0),
+        _ => false,
+    }
 }
 
 fn drbdsetup(args: &[&str]) -> io::Result<()> {
@@ -416,6 +432,17 @@ fn drbdsetup(args: &[&str]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_current_disk_with_a_bitmap_went_on_alone() {
+        let with = |bitmap: u64, flags| {
+            went_on_alone(&format!(
+                "13DC0C00F05A82FF:{bitmap:016X}:0000000000000004:0000000000000000:{flags}:1:1:0:0:0\n"
+            ))
+        };
+        assert!(with(0xa1, "1:1"));
+        assert!(!with(0, "1:1") && !with(0xa1, "1:0") && !with(0xa1, "0:0") && !went_on_alone(""));
+    }
 
     #[test]
     fn peer_of_a_lost_connection_never_counts_as_up_to_date() {

@@ -115,6 +115,8 @@ pub(super) enum DrbdStep {
     Initialize,
     /// Brings the resource up as a secondary, or attaches its disk again after a failure.
     Attach { is_replica: bool },
+    /// Fails unless the metadata of a detached disk says that it went on without the other copy.
+    CheckWentOnAlone,
     /// Makes the copy writable. With `force`, even an inconsistent one counts as current.
     Promote { force: bool },
     /// Leads the guest's device through DRBD.

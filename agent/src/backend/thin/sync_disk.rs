@@ -10,7 +10,7 @@ use std::sync::Arc;
 use novacron_protocol::{ByteCount, ObjectId};
 use uuid::Uuid;
 
-use super::drbd::{DrbdResource, DrbdStatus, DrbdStatuses, LinkStep};
+use super::drbd::{CopyState, DrbdResource, DrbdStatus, DrbdStatuses, LinkStep};
 use super::engine::{DrbdStep, Labels, ThinListing, ThinStep};
 use super::mapper::LinearDevice;
 use super::naming::{self, VolumeRole};
@@ -95,6 +95,15 @@ impl SyncDisk {
     /// Brings the disk up as a secondary, or attaches it again after a failure.
     pub(crate) fn attach(&self, is_replica: bool) -> StorageResult<()> {
         self.apply(&[DrbdStep::Attach { is_replica }])
+    }
+
+    /// Whether the disk of a primary has failed later than the other copy, and so has the last writes.
+    /// A disk that cannot be read counts as having failed first.
+    pub(crate) fn has_outlasted_peer(&self) -> bool {
+        let has_no_data = |it: DrbdStatus| {
+            it.is_primary && it.disk == CopyState::Diskless && it.peer_disk != CopyState::UpToDate
+        };
+        self.status().is_some_and(has_no_data) && self.apply(&[DrbdStep::CheckWentOnAlone]).is_ok()
     }
 
     /// Lets a guest write to the attached disk. Fails unless it or its connected peer is current.

@@ -138,7 +138,8 @@ impl SyncSender {
     }
 
     async fn pass(&mut self, job: &SyncJob) -> Result<(), SyncError> {
-        let is_ahead = self.shared.files.is_replica_ahead(self.vm);
+        let is_ahead =
+            self.shared.files.is_replica_ahead(self.vm) && !self.is_replica_behind().await?;
         if let Some(ticket) = job.ticket.filter(|_| is_ahead) {
             // No write completes without the replica, so it is the copy to fail over to.
             self.report_current(ticket).await;
@@ -170,6 +171,29 @@ impl SyncSender {
             ));
         }
         Ok(())
+    }
+
+    /// Forgets that the replica is ahead, if it failed before the local disks did. The guard cannot see
+    /// the order of two failures within one poll, which is usual when equal pools fill up.
+    async fn is_replica_behind(&self) -> Result<bool, SyncError> {
+        let (vm, disks) = (self.vm, self.shared.files.paired_disks(self.vm));
+        let works = |disk: &SyncDisk| {
+            disk.status().is_some_and(|it| it.is_primary && it.disk == CopyState::UpToDate)
+        };
+        let is_behind = on_thread(move || {
+            let failed = Vec::from_iter(disks.iter().filter(|it| !works(it)));
+            Ok(!failed.is_empty() && failed.into_iter().all(SyncDisk::has_outlasted_peer))
+        })
+        .await?;
+        if is_behind {
+            let gate = self.shared.gate(vm);
+            let mut state = gate.lock().await;
+            self.shared.with_core(move |core| core.handle_replica_outdated(vm)).await;
+            self.shared.files.set_replica_ahead(vm, false).map_err(failed)?;
+            state.watched.clear();
+            tracing::warn!(%vm, "the replica has failed first; the VM waits for its own disks");
+        }
+        Ok(is_behind)
     }
 
     /// Forgets that the replica is ahead, if `disks` have its writes or have replaced the failed ones.
@@ -211,7 +235,9 @@ impl SyncSender {
                     // Without its peer, a disk that lacks writes would pass for the current one.
                     Some(it)
                         if it.disk == CopyState::Diskless
-                            && !(is_ahead && it.is_primary && it.link != LinkState::Connected) =>
+                            && (!(is_ahead && it.is_primary)
+                                || it.link == LinkState::Connected
+                                || disk.has_outlasted_peer()) =>
                     {
                         again = again.and(disk.attach(false));
                     }
