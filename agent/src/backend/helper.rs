@@ -64,14 +64,27 @@ impl HelperConnection {
     ) -> io::Result<StorageResult<Value>> {
         let mut socket =
             self.0.take().map_or_else(|| UnixStream::connect(SOCKET).map(BufReader::new), Ok)?;
-        socket.get_ref().set_read_timeout(Some(timeout))?;
         socket.get_mut().write_all((serde_json::to_string(request)? + "\n").as_bytes())?;
-        let mut line = String::new();
-        socket.read_line(&mut line)?;
-        let response = serde_json::from_str(&line)?;
+        let response = read_response(&mut socket, timeout)?;
         self.0 = Some(socket);
         Ok(response)
     }
+}
+
+/// Reads a service's response, which is one line of JSON.
+pub(crate) fn read_response<T: DeserializeOwned>(
+    socket: &mut BufReader<UnixStream>,
+    timeout: Duration,
+) -> io::Result<T> {
+    socket.get_ref().set_read_timeout(Some(timeout))?;
+    let mut line = String::new();
+    socket.read_line(&mut line).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => {
+            io::Error::other(format!("no response within {} s", timeout.as_secs()))
+        }
+        _ => error,
+    })?;
+    Ok(serde_json::from_str(&line)?)
 }
 
 /// The kind of a request, and the function that decodes and handles it.

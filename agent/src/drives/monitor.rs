@@ -1,6 +1,6 @@
 //! Keeps the latest check of the drives, for the inventory and the metrics.
 
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use super::CheckDepth;
+use crate::backend::helper;
 use crate::blocking;
 
 /// The socket of `novacron-drives.socket`.
@@ -132,12 +133,9 @@ fn add_missing<T>(new: &mut Vec<T>, mut old: Vec<T>, name: impl Fn(&T) -> &Strin
 
 fn ask_service(depth: CheckDepth) -> io::Result<HostDrives> {
     let mut socket = UnixStream::connect(SERVICE_SOCKET)?;
-    socket.set_read_timeout(Some(DRIVE_TIMEOUT + START_TIMEOUT))?;
     socket.write_all(&[depth as u8])?;
     // The socket stays open for as long as a thread of the service waits for a dead drive.
-    let mut line = String::new();
-    BufReader::new(socket).read_line(&mut line)?;
-    Ok(serde_json::from_str(&line)?)
+    helper::read_response(&mut BufReader::new(socket), DRIVE_TIMEOUT + START_TIMEOUT)
 }
 
 #[cfg(test)]
