@@ -1,6 +1,7 @@
 """LVM-thin and ZFS pools, under AppArmor and inside the sandboxes of the shipped units."""
 
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -102,6 +103,7 @@ def test_drive_with_data_is_erased_only_if_it_is_named_and_unused(fleet):
             fleet.cli(f"pool format second --host h1 --drive spare --drive {serial} --erase spare --erase {serial}")
     assert host.run(f"mount {spare}1 /mnt; cat /mnt/file; umount /mnt") == "mine"
     fleet.cli("pool format second --host h1 --drive spare --erase spare")
+    wait_for("the audit record", lambda: re.search(r'format \[spare] of host h1 for pool second, erasing \[spare]"', fleet.cli("-o json audit list")))
     with pytest.raises(CommandError, match="exists already"):
         fleet.cli("pool format second --host h1 --drive tiny")
     assert "disks/format" in fleet.cli("audit list")

@@ -43,9 +43,10 @@ pub(crate) fn finish(
         Some(error) => (AuditResult::Failed, error.problem.code.clone()),
         None => (AuditResult::Success, String::new()),
     };
-    let detail = match peer {
-        Some(peer) if detail.is_empty() => format!("forwarded to peer {peer}"),
-        Some(peer) => format!("forwarded to peer {peer}: {detail}"),
+    let summary = peer.map(|peer| format!("forwarded to peer {peer}"));
+    let detail = match summary.or_else(|| caller?.summary.get().cloned()) {
+        Some(summary) if detail.is_empty() => summary,
+        Some(summary) => format!("{summary}: {detail}"),
         None => detail,
     };
     let unknown = || Actor::Unknown {

@@ -33,6 +33,8 @@ pub(crate) struct Caller {
     pub(crate) audited: Arc<AtomicBool>,
     /// The peer to which the request was forwarded, for its audit record.
     pub(crate) forwarded_to: Arc<OnceLock<Name>>,
+    /// What a request that makes no Raft command has asked for, for its audit record.
+    pub(crate) summary: Arc<OnceLock<String>>,
     /// Set if only a role in a site has authorized the request.
     pub(crate) by_site: Option<SiteAdmission>,
 }
@@ -50,7 +52,7 @@ impl Caller {
     pub(crate) fn new(principal: Arc<Principal>, project: Name, origin: RequestOrigin) -> Self {
         let user = principal.user;
         let actor = Actor::User { id: user, name: principal.name.clone() };
-        let (audited, forwarded_to) = Default::default();
+        let (audited, forwarded_to, summary) = Default::default();
         Self {
             user,
             actor,
@@ -60,6 +62,7 @@ impl Caller {
             origin,
             audited,
             forwarded_to,
+            summary,
             by_site: None,
         }
     }

@@ -52,6 +52,11 @@ pub(crate) async fn format(
     if let Some((field, message)) = request.first_error(backend) {
         return Err(ApiError::invalid(&format!("/{field}"), message));
     }
+    let (drives, erase) = (request.drives.join(", "), request.erase.join(", "));
+    let _ = ctx
+        .caller
+        .summary
+        .set(format!("format [{drives:.1024}] of {host} for {pool}, erasing [{erase:.1024}]"));
     if host.pool_health(&request.pool).is_none() {
         let detail = format!("cannot format drives for {pool}: {host} does not have that pool");
         let hint = "check the pool's site and host labels";
