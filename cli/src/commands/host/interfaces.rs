@@ -129,11 +129,12 @@ pub(super) fn run(invocation: &Invocation, command: InterfaceCommand) -> CliResu
             Some((InterfacesState::Ready | InterfacesState::Degraded, _)) => break,
             Some((InterfacesState::Failed, reason)) => {
                 let message = format!(
-                    "cannot change the interfaces of host {host}: {}",
+                    "the change is saved, but host {host} cannot apply its interfaces: {}",
                     reason.unwrap_or_default()
                 );
-                return Err(CliError::new(message)
-                    .hint("the host tries again until you correct or undo the change"));
+                return Err(CliError::new(message).hint(format!(
+                    "the host keeps trying; {check}, and configure or delete those that are pending"
+                )));
             }
             _ if started.elapsed() > OUTCOME_TIMEOUT => return unconfirmed("has not confirmed it"),
             _ => progress.set("waiting for the host to try the change", ""),
@@ -143,6 +144,14 @@ pub(super) fn run(invocation: &Invocation, command: InterfaceCommand) -> CliResu
     }
     drop(progress);
     invocation.output.print(&found.value, list(invocation, &found.view))
+}
+
+fn kind(link: &InterfaceLink) -> String {
+    match link {
+        InterfaceLink::Bond { mode, .. } => format!("bond, {mode}"),
+        InterfaceLink::Bridge { .. } => "bridge".to_owned(),
+        InterfaceLink::Vlan { parent, vlan } => format!("VLAN {vlan} on {parent}"),
+    }
 }
 
 fn list(invocation: &Invocation, host: &HostView) -> String {
@@ -155,15 +164,26 @@ fn list(invocation: &Invocation, host: &HostView) -> String {
         table.row(vec![
             Cell::new(&link.name),
             Cell::new(match made.map(|it| &it.link) {
-                Some(InterfaceLink::Bond { mode, .. }) => format!("bond, {mode}"),
-                Some(InterfaceLink::Vlan { parent, vlan }) => format!("VLAN {vlan} on {parent}"),
-                _ => link.kind.as_ref().map_or("NIC", LocalName::as_str).to_owned(),
+                Some(made) => kind(made),
+                None => link.kind.as_ref().map_or("NIC", LocalName::as_str).to_owned(),
             }),
             if link.has_carrier { Cell::toned("up", Tone::Good) } else { Cell::dim("down") },
             Cell::or_dash(link.master.as_ref()),
             Cell::new(link.mtu),
             Cell::or_dash(joined(&link.addresses)),
             Cell::new(if made.is_some() { "yes" } else { "no" }),
+        ]);
+    }
+    let wanted = host.spec.interfaces.iter().flatten();
+    for pending in wanted.filter(|it| !interfaces.applied.contains(it)) {
+        table.row(vec![
+            Cell::new(&pending.name),
+            Cell::new(kind(&pending.link)),
+            Cell::dim("-"),
+            Cell::dim("-"),
+            Cell::or_dash(pending.mtu),
+            Cell::or_dash(joined(&pending.addresses)),
+            Cell::toned("pending", Tone::Warn),
         ]);
     }
     let table = invocation.output.table_or(&table, "no interfaces");

@@ -82,7 +82,7 @@ pub(super) fn host_keys_unsealed(survey: &Survey<'_>, host: &Host) -> Option<Str
 
 pub(super) fn host_interface_fault(_: &Survey<'_>, host: &Host) -> Option<String> {
     let (state, reason) = host.interface_report()?.state(host.spec.interfaces.as_deref());
-    Some(format!("the interfaces of {host} are {state}: {}", reason?))
+    Some(format!("the interfaces of {host} have the state {state}: {}", reason?))
 }
 
 pub(super) fn host_outside_transfer_network(survey: &Survey<'_>, host: &Host) -> Option<String> {

@@ -58,9 +58,9 @@ mod long {
             ] {
                 expect_refusal(lab, &format!("host interface configure h1 {options}"), reason)?;
             }
-            ensure!(
-                cli(lab, "host interface list h1")?.contains("failed: the change was rolled back")
-            );
+            let list = cli(lab, "host interface list h1")?;
+            ensure!(list.contains("failed: the change was rolled back"));
+            ensure!(list.lines().any(|it| it.starts_with("br0") && it.ends_with("pending")));
             cli(lab, "host interface delete h1 br0")?;
             expect_refusal(
                 lab,
