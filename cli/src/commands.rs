@@ -67,7 +67,7 @@ enum Command {
     /// Run backups, snapshots and other actions at the times of a cron expression
     #[command(subcommand)]
     Schedule(backup::schedule::ScheduleCommand),
-    /// Manage storage pools: local directories, shared directories and Ceph
+    /// Manage storage pools: directories, LVM, ZFS, SAN and Ceph
     #[command(subcommand)]
     Pool(storage::pool::PoolCommand),
     /// Manage detached volumes
