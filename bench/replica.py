@@ -65,9 +65,9 @@ def configure_by_hand(first, second):
     return "/dev/drbd1"
 
 
-def write_blocks(host, device):
+def write_blocks(host, device, pattern=85):
     """Writes WRITES scattered blocks of 4 KiB, 16 at a time, and returns the writes per second."""
-    options = f"-f raw -w -n -t none --pattern 85 -s 4k -S {(AREA_MIB << 20) // WRITES >> 12 << 12} -d 16 -c {WRITES}"
+    options = f"-f raw -w -n -t none --pattern {pattern} -s 4k -S {(AREA_MIB << 20) // WRITES >> 12 << 12} -d 16 -c {WRITES}"
     return WRITES / float(re.search(r"completed in ([\d.]+)", host.run(f"qemu-img bench {options} {device}"))[1])
 
 
@@ -103,7 +103,8 @@ def measure(fleet, data_mib):
     def outage():
         with without_drbd(other):
             wait_for("the loss of the replica", lambda: not is_in_sync(host))
-            write_blocks(host, device)
+            # DRBD sends no block that has kept its content.
+            write_blocks(host, device, pattern=170)
         wait_for("the replica", lambda: is_in_sync(host))
 
     yield "outage", "novacron", "resync_bytes", sent_bytes(host, f"ip daddr {other.address} ip protocol tcp", outage), "B"
