@@ -4,7 +4,7 @@
 
 pub mod directory;
 pub mod guest_drives;
-pub(crate) mod helper;
+mod helper;
 mod lock_test;
 pub mod rbd;
 pub mod san;

@@ -46,6 +46,7 @@ pub mod power;
 mod replication;
 mod route;
 pub mod runtime;
+mod service;
 pub mod storage;
 pub mod telemetry;
 pub mod transfers;

@@ -4,7 +4,7 @@
 //! stops, so a change is not cut short. Each request and response is one line of JSON.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufReader, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::disk::{StorageError, StorageResult};
+use crate::service;
 
 const SOCKET: &str = "/run/novacron-pools.sock";
 /// Directory of the files that the service's processes share.
@@ -65,26 +66,10 @@ impl HelperConnection {
         let mut socket =
             self.0.take().map_or_else(|| UnixStream::connect(SOCKET).map(BufReader::new), Ok)?;
         socket.get_mut().write_all((serde_json::to_string(request)? + "\n").as_bytes())?;
-        let response = read_response(&mut socket, timeout)?;
+        let response = service::read_response(&mut socket, timeout)?;
         self.0 = Some(socket);
         Ok(response)
     }
-}
-
-/// Reads a service's response, which is one line of JSON.
-pub(crate) fn read_response<T: DeserializeOwned>(
-    socket: &mut BufReader<UnixStream>,
-    timeout: Duration,
-) -> io::Result<T> {
-    socket.get_ref().set_read_timeout(Some(timeout))?;
-    let mut line = String::new();
-    socket.read_line(&mut line).map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => {
-            io::Error::other(format!("no response within {} s", timeout.as_secs()))
-        }
-        _ => error,
-    })?;
-    Ok(serde_json::from_str(&line)?)
 }
 
 /// The kind of a request, and the function that decodes and handles it.

@@ -12,8 +12,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use super::CheckDepth;
-use crate::backend::helper;
-use crate::blocking;
+use crate::{blocking, service};
 
 /// The socket of `novacron-drives.socket`.
 const SERVICE_SOCKET: &str = "/run/novacron-drives.sock";
@@ -135,7 +134,7 @@ fn ask_service(depth: CheckDepth) -> io::Result<HostDrives> {
     let mut socket = UnixStream::connect(SERVICE_SOCKET)?;
     socket.write_all(&[depth as u8])?;
     // The socket stays open for as long as a thread of the service waits for a dead drive.
-    helper::read_response(&mut BufReader::new(socket), DRIVE_TIMEOUT + START_TIMEOUT)
+    service::read_response(&mut BufReader::new(socket), DRIVE_TIMEOUT + START_TIMEOUT)
 }
 
 #[cfg(test)]
