@@ -84,10 +84,9 @@ pub fn target_dir() -> Result<PathBuf> {
 /// Returns the target directory and profile of the current executable.
 fn build_dirs() -> Result<(PathBuf, String)> {
     let exe = env::current_exe()?;
-    let mut dir = exe.parent().context("a program is in a directory")?;
-    if dir.ends_with("deps") {
-        dir = dir.parent().context("deps is in the profile's directory")?;
-    }
+    // Cargo puts a test in `PROFILE/build/PACKAGE/HASH/out`.
+    let levels = if exe.parent().is_some_and(|dir| dir.ends_with("out")) { 5 } else { 1 };
+    let dir = exe.ancestors().nth(levels).context("a program is in its profile's directory")?;
     let target = dir.parent().context("a profile is in the target directory")?;
     let profile = dir.file_name().context("a profile has a name")?;
     Ok((target.to_owned(), profile.to_string_lossy().into_owned()))
