@@ -49,7 +49,7 @@ use novacron_agent_core::{HostReconciler, TaskOutcome};
 use novacron_daemon::trace::SpanBatches;
 use novacron_daemon::{Clock, clock, systemd};
 use novacron_protocol::host::HostInventory;
-use novacron_protocol::scheduling::usb::UsbDevice;
+use novacron_protocol::scheduling::device::DeviceReport;
 use novacron_protocol::site::credential::DesiredCredential;
 use novacron_protocol::site::lease::WITH_WATCHDOG;
 use novacron_protocol::storage::drive::HostDrives;
@@ -384,7 +384,7 @@ pub async fn run_with(
         credentials_rx,
     });
     let _page = page.map(SitePage::start).transpose().map_err(threads)?;
-    let (usb_tx, usb_rx) = watch::channel(Vec::new());
+    let (usb_tx, usb_rx) = watch::channel(DeviceReport::default());
     let usb = usb_watch::run(inputs_tx.clone(), HypervisorWorkers::new(&hypervisor), usb_tx);
     let has_hardware = config.has_hardware();
     let mut agent = Agent {
@@ -481,7 +481,7 @@ struct Agent {
     files: VmFiles,
     gauge: DiskGauge,
     drives_rx: watch::Receiver<HostDrives>,
-    usb_rx: watch::Receiver<Vec<UsbDevice>>,
+    usb_rx: watch::Receiver<DeviceReport>,
     usage: SharedUsage,
     reporter: Reporter,
     heartbeat_timer: HeartbeatTimer,

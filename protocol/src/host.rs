@@ -12,7 +12,7 @@ use crate::encoding::intern::Interner;
 use crate::network::NetworkReport;
 use crate::scheduling::cloud::CloudOffer;
 use crate::scheduling::dedicated::DedicatedInventory;
-use crate::scheduling::usb::UsbDevice;
+use crate::scheduling::device::DeviceReport;
 use crate::storage::drive::DriveFaults;
 use crate::storage::encryption::EncryptionReport;
 use crate::storage::pool::PoolReport;
@@ -71,9 +71,8 @@ pub struct HostInventory {
     pub encryption: Box<EncryptionReport>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub drive_faults: DriveFaults,
-    /// The USB devices that are plugged in, sorted by port.
-    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
-    pub usb_devices: Box<[UsbDevice]>,
+    #[serde(default, skip_serializing_if = "crate::encoding::tagged::is_default")]
+    pub devices: Box<DeviceReport>,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -102,7 +101,7 @@ impl HostInventory {
             is_shutting_down: false,
             is_witness: false,
             encryption: Box::default(),
-            usb_devices: Box::default(),
+            devices: Box::default(),
             drive_faults: DriveFaults::new(),
         }
     }

@@ -65,6 +65,8 @@ def test_guest_has_a_serial_port_a_drive_and_a_folder(fleet):
               "media": "--folder /srv/media", "link": "--folder /srv/link"}
     for name, source in offers.items():
         fleet.cli(f"host device offer h1 {name} {source} --to default")
+    fleet.cli(f"host device offer h1 typo --drive {drive}-typo --to default")
+    wait_for("the missing drive", lambda: re.findall(r"^(\S+) +free, missing", fleet.cli("host device list h1"), re.M) == ["typo"])
 
     def assert_refused(vm, devices, reason):
         options = " ".join(f"--host-device {name}" for name in devices)

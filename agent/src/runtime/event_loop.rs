@@ -214,7 +214,7 @@ impl Agent {
 
     fn update_usb(&mut self) {
         if let Some(inventory) = &mut self.inventory {
-            inventory.usb_devices = self.usb_rx.borrow().as_slice().into();
+            *inventory.devices = self.usb_rx.borrow().clone();
         }
         // The trash gets the room that the rest of the inventory leaves.
         self.update_storage();
@@ -704,7 +704,7 @@ impl Agent {
             pools,
             pool_reports: self.pool_reports_rx.borrow().clone(),
             dedicated: self.files.topology().clone(),
-            usb_devices: self.usb_rx.borrow().as_slice().into(),
+            devices: Box::new(self.usb_rx.borrow().clone()),
             networks: host_info.networks,
             managed_networks: self.executor.network.report(self.config.bridge.is_some()),
             platform: host_info.platform.map(Into::into),

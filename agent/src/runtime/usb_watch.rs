@@ -2,6 +2,8 @@
 //!
 //! Each pass compares sysfs, the journalled desired state and the live domains. It remembers nothing
 //! else, so it needs no control plane and continues after a restart of the agent.
+//!
+//! It also notices when an offered drive or serial port is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,6 +11,7 @@ use std::time::Duration;
 
 use novacron_agent_core::HostReconciler;
 use novacron_protocol::VmId;
+use novacron_protocol::scheduling::device::DeviceReport;
 use novacron_protocol::scheduling::usb::{UsbDevice, UsbSelector};
 use novacron_protocol::vm::VmState;
 use tokio::sync::{mpsc, watch};
@@ -43,11 +46,12 @@ enum UsbChange {
 pub(super) async fn run(
     inputs_tx: mpsc::Sender<LoopInput>,
     workers: HypervisorWorkers,
-    devices_tx: watch::Sender<Vec<UsbDevice>>,
+    devices_tx: watch::Sender<DeviceReport>,
 ) {
     // The failures of the previous pass, which are in the log already.
     let mut logged = BTreeSet::new();
-    while let Some(requests) = with_reconciler(&inputs_tx, requests).await {
+    let read = |core: &mut HostReconciler| (requests(core), core.desired().offered_devices.clone());
+    while let Some((requests, offered)) = with_reconciler(&inputs_tx, read).await {
         let mut failures = BTreeSet::new();
         let mut guests = Vec::new();
         for (vm, selectors) in requests {
@@ -59,8 +63,11 @@ pub(super) async fn run(
                 }
             }
         }
-        if let Ok(plugged) = blocking::run_long(|| usb::scan(Path::new("/sys"))).await {
-            let devices = Vec::from_iter(plugged.iter().map(|(_, device)| device.clone()));
+        let missing = offered.into_iter().filter(|it| !Path::new(it).exists());
+        let scan = move || (usb::scan(Path::new("/sys")), missing.collect());
+        if let Ok((plugged, missing)) = blocking::run_long(scan).await {
+            let usb = plugged.iter().map(|(_, device)| device.clone()).collect();
+            let devices = DeviceReport { usb, missing };
             if *devices_tx.borrow() != devices {
                 devices_tx.send_replace(devices);
             }

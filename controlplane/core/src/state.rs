@@ -536,7 +536,10 @@ impl State {
             networks: self.desired_networks(host),
             revoked_hosts: self.revoked_hosts_for(host.meta.id),
             interfaces: host.spec.interfaces.clone(),
-            offered_drives: host.offered_drives(),
+            offered_devices: (host.spec.devices.iter())
+                .filter_map(|it| it.source.device_file())
+                .map(str::to_owned)
+                .collect(),
             firewall: self.desired_firewall(host.meta.id),
             backups: self.desired_backups(host.meta.id),
             repositories: self

@@ -188,6 +188,9 @@ pub struct HostView {
     /// The USB devices that are plugged in, without hubs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub usb_devices: Vec<UsbDevice>,
+    /// The paths of the offered drives and serial ports that do not exist on the host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_devices: Vec<String>,
     /// Absent unless the host's network service runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interfaces: Option<InterfacesView>,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::usb::UsbSelector;
+use super::usb::{UsbDevice, UsbSelector};
 use crate::Name;
 use crate::limits::DEVICE_PATH_LEN_MAX;
 
@@ -34,6 +34,16 @@ pub struct NamedDevice {
     pub source: DeviceSource,
     /// The projects whose VMs may use the device: at least one.
     pub projects: Vec<Name>,
+}
+
+/// Which devices a host has at the moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeviceReport {
+    /// The USB devices that are plugged in, sorted by port.
+    pub usb: Vec<UsbDevice>,
+    /// The paths of the offered drives and serial ports that do not exist.
+    pub missing: Vec<String>,
 }
 
 /// What a device's name means on one host.
@@ -67,6 +77,14 @@ impl DeviceSource {
     pub fn drive(&self) -> Option<&str> {
         match self {
             Self::Drive(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// Returns the path in `/dev`, if it is a drive or a serial port.
+    pub fn device_file(&self) -> Option<&str> {
+        match self {
+            Self::Drive(path) | Self::SerialPort(path) => Some(path),
             _ => None,
         }
     }

@@ -10,13 +10,13 @@ use crate::encoding::codec::{self, CodecError};
 use crate::encoding::tagged;
 use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
-    CAP_MIN, COMMAND_BYTES_MAX, CPUS_PER_HOST_MAX, DEVICES_PER_HOST_MAX, DISK_REMOVALS_MAX,
-    DISKS_MAX, DRIVE_FAULT_LEN_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX, MANAGED_NETWORKS_MAX,
-    NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX, NUMA_NODES_PER_HOST_MAX, OBSERVED_LINKS_MAX,
-    PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX, POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX,
-    REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX,
-    TRASH_LISTING_BYTES_MAX, USB_PER_HOST_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX,
-    VOLUMES_PER_HOST_MAX,
+    CAP_MIN, COMMAND_BYTES_MAX, CPUS_PER_HOST_MAX, DEVICE_PATH_LEN_MAX, DEVICES_PER_HOST_MAX,
+    DISK_REMOVALS_MAX, DISKS_MAX, DRIVE_FAULT_LEN_MAX, FRAME_BYTES_MAX, MACHINE_ALIASES_MAX,
+    MANAGED_NETWORKS_MAX, NAMED_DEVICES_PER_HOST_MAX, NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX,
+    NUMA_NODES_PER_HOST_MAX, OBSERVED_LINKS_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
+    POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
+    REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, TRASH_LISTING_BYTES_MAX,
+    USB_PER_HOST_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
@@ -157,7 +157,11 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
     inventory.managed_networks.as_deref().map_or(Ok(()), check_managed_networks)?;
     check_dedicated(&inventory.dedicated)?;
-    check_count("USB devices", inventory.usb_devices.len(), USB_PER_HOST_MAX)?;
+    check_count("USB devices", inventory.devices.usb.len(), USB_PER_HOST_MAX)?;
+    check_count("missing devices", inventory.devices.missing.len(), NAMED_DEVICES_PER_HOST_MAX)?;
+    for path in &inventory.devices.missing {
+        check_count("bytes of a device's path", path.len(), DEVICE_PATH_LEN_MAX)?;
+    }
     let offered = inventory.cloud.as_deref().map_or(0, CloudOffer::longest_list);
     check_count("entries of a cloud offer", offered, OFFER_ENTRIES_MAX)?;
     let error = inventory.cloud.as_ref().and_then(|offer| offer.error.as_ref());

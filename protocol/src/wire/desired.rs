@@ -191,9 +191,9 @@ pub struct DesiredSet {
     /// restored control plane may not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interfaces: Option<Vec<HostInterface>>,
-    /// The links of the drives that the host offers to guests.
+    /// The paths of the drives and serial ports that the host offers to guests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub offered_drives: Vec<String>,
+    pub offered_devices: Vec<String>,
     /// The security groups of this host's VMs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub firewall: DesiredFirewall,
@@ -236,7 +236,7 @@ impl DesiredSet {
     pub fn guest_drives(&self) -> BTreeSet<String> {
         let assigned = self.vms.iter().flat_map(|vm| &vm.dedicated);
         let assigned = assigned.flat_map(|it| it.host_devices.values()).filter_map(|it| it.drive());
-        assigned.map(str::to_owned).chain(self.offered_drives.iter().cloned()).collect()
+        assigned.map(str::to_owned).chain(self.offered_devices.iter().cloned()).collect()
     }
 
     /// Returns a value that grows whenever an agent's copy of the set changes.

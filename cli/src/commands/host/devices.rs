@@ -110,9 +110,13 @@ fn list(invocation: &Invocation, host: &HostView) -> String {
         |it: &NamedDevice, usb: &UsbDevice| it.source.usb().is_some_and(|it| it.matches(usb));
     for device in named {
         let plugged = host.usb_devices.iter().find(|usb| matches(device, usb));
-        let state = match device.source.usb().is_some() && plugged.is_none() {
-            true => Cell::toned(format!("{}, unplugged", usage(host, device)), Tone::Warn),
-            false => Cell::new(usage(host, device)),
+        let absence = match device.source.device_file() {
+            Some(path) => host.missing_devices.iter().any(|it| it == path).then_some("missing"),
+            None => (device.source.usb().is_some() && plugged.is_none()).then_some("unplugged"),
+        };
+        let state = match absence {
+            Some(absence) => Cell::toned(format!("{}, {absence}", usage(host, device)), Tone::Warn),
+            None => Cell::new(usage(host, device)),
         };
         table.row(vec![
             Cell::new(&device.name),

@@ -161,7 +161,8 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
             let (applied, links) = (report.applied.clone(), report.links.clone());
             InterfacesView { state, reason: reason.map(str::to_owned), applied, links }
         }),
-        usb_devices: inventory.map(|it| it.usb_devices.to_vec()).unwrap_or_default(),
+        usb_devices: inventory.map(|it| it.devices.usb.clone()).unwrap_or_default(),
+        missing_devices: inventory.map(|it| it.devices.missing.clone()).unwrap_or_default(),
         networks: inventory.and_then(|inventory| inventory.networks.clone()),
         cpu: inventory.map(|inventory| inventory.cpu.clone()),
         platform: host.platform().cloned(),

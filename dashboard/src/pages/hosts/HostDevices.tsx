@@ -146,6 +146,8 @@ export function HostDevices({ host }: { host: Schema<"HostView"> }) {
     if ("folder" in offer.source) return <StateBadge state="shared" tone="neutral" />;
     if (selectorOf(offer) && !plugged.some((it) => matches(offer, it)))
       return <StateBadge state="unplugged" tone="warn" />;
+    if (host.missing_devices?.includes(describe(offer)))
+      return <StateBadge state="missing" tone="warn" />;
     const resource = `host-devices/${offer.name}`;
     const isTaken = host.dedicated?.some((it) => it.resource === resource && it.free === 0);
     return <StateBadge state={isTaken ? "assigned" : "free"} tone={isTaken ? "ok" : "neutral"} />;

@@ -135,7 +135,7 @@ pub(crate) fn inventory() -> HostInventory {
         is_shutting_down: false,
         is_witness: false,
         drive_faults: Default::default(),
-        usb_devices: Box::default(),
+        devices: Box::default(),
         encryption: Box::default(),
         networks: Some(HostNetworks {
             bridges: [local_name("br0")].into(),

@@ -86,7 +86,7 @@ impl Transaction<'_> {
         }
         let id = host.meta.id;
         self.modify::<HostSpec, _>(id, |spec, _| spec.devices = devices.to_vec());
-        if host.spec.devices.iter().chain(devices).any(|it| it.source.drive().is_some()) {
+        if host.spec.devices.iter().chain(devices).any(|it| it.source.device_file().is_some()) {
             self.resend_desired([id]);
         }
         let withdrawn =
