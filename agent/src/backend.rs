@@ -3,6 +3,7 @@
 //! A pool holds disks and small records. Both are named by a [`PoolKey`].
 
 pub mod directory;
+mod encrypted;
 pub mod guest_drives;
 mod helper;
 mod lock_test;
@@ -22,6 +23,7 @@ use novacron_protocol::{ByteCount, Name, ObjectId};
 
 use self::directory::DirectoryBackend;
 use crate::disk::native::NativeSource;
+use crate::disk::passphrase::PassphraseId;
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, StorageResult, tuning};
 
@@ -38,6 +40,11 @@ impl PoolKey {
     pub fn new(folder: impl fmt::Display, file: impl Into<String>) -> Self {
         Self { folder: folder.to_string(), file: file.into() }
     }
+
+    /// The record that identifies a pool's storage. It is the first that a host reads.
+    pub(crate) fn token() -> Self {
+        Self::new("pool", "token")
+    }
 }
 
 /// Opens the backend of `pool`. `resolve` turns a pool's path into a directory of this host.
@@ -47,14 +54,16 @@ pub(crate) fn open(
 ) -> StorageResult<Arc<dyn StorageBackend>> {
     Ok(match &pool.backend {
         PoolBackend::LocalDirectory { path } => Arc::new(DirectoryBackend::local(resolve(path)?)),
-        PoolBackend::SharedDirectory { path } => Arc::new(DirectoryBackend::shared(resolve(path)?)),
+        PoolBackend::SharedDirectory { path } => {
+            Arc::new(DirectoryBackend::shared(resolve(path)?).with_encryption_of(pool)?)
+        }
         PoolBackend::Rbd { .. } => Arc::new(rbd::RbdBackend::new(pool)?),
         PoolBackend::LvmThin { .. } | PoolBackend::Zfs { .. } => {
             Arc::new(thin::ThinBackend::new(&pool.backend)?)
         }
         PoolBackend::Iscsi { .. }
         | PoolBackend::NvmeTcp { .. }
-        | PoolBackend::SharedDevice { .. } => Arc::new(san::SanBackend::new(pool)),
+        | PoolBackend::SharedDevice { .. } => Arc::new(san::SanBackend::new(pool)?),
     })
 }
 
@@ -70,18 +79,23 @@ pub fn serve_requests() -> serde_json::Result<()> {
     ])
 }
 
-/// Returns the disk that a domain's `source` names, if it belongs to a backend.
-pub(crate) fn locate(source: &NativeSource<'_>) -> Option<DiskLocation> {
+/// Returns the disk that a domain's `source` names together with its `passphrase`, if it belongs to a backend.
+pub(crate) fn locate(
+    source: &NativeSource<'_>,
+    passphrase: Option<PassphraseId>,
+) -> Option<DiskLocation> {
     match source {
-        NativeSource::Device(path) => san::locate(path).or_else(|| thin::locate(path)),
-        NativeSource::Network(source) => rbd::locate(source),
+        NativeSource::File(path) => Some(directory::locate(path, passphrase)),
+        NativeSource::Device(path) => san::locate(path, passphrase).or_else(|| thin::locate(path)),
+        NativeSource::Network(source) => rbd::locate(source, passphrase),
     }
 }
 
 /// Deletes the keys and devices that this host holds for a pool that it no longer uses.
-pub(crate) fn forget(pool: ObjectId) {
-    rbd::forget(pool);
-    san::forget(pool);
+pub(crate) fn forget(pool: &DesiredPool) {
+    encrypted::forget(pool);
+    rbd::forget(pool.id);
+    san::forget(pool.id);
 }
 
 /// An image file and its path in this host's image cache.
@@ -102,11 +116,11 @@ impl PoolDisk {
     /// Fails if the pool has no room for a copy of `from`. A full pool would stall other guests.
     pub(crate) fn check_room_for(&self, from: &Self) -> StorageResult<()> {
         // A live copy to a block device also writes the holes.
-        let needed = match from.location().file().filter(|_| self.location().raw_device().is_none())
-        {
-            Some(path) => ByteCount(crate::disk::qemu_img::copy_bytes(path)),
-            None => from.size()?.unwrap_or_default(),
-        };
+        let needed =
+            match from.location().any_file().filter(|_| self.location().raw_device().is_none()) {
+                Some(path) => ByteCount(crate::disk::qemu_img::copy_bytes(path)),
+                None => from.size()?.unwrap_or_default(),
+            };
         if needed <= self.backend.space()?.free {
             return Ok(());
         }
@@ -130,9 +144,9 @@ impl PoolDisk {
         Ok(())
     }
 
-    /// Returns the space that removing the disk would free, or the virtual size of a native disk.
+    /// Returns the space that removing the disk would free, or the virtual size of a disk that is no file.
     pub(crate) fn occupied(&self) -> ByteCount {
-        match self.location().file() {
+        match self.location().any_file() {
             Some(file) if file.is_symlink() => ByteCount::ZERO,
             Some(file) => ByteCount(crate::disk::allocated_bytes(file)),
             None => self.size().ok().flatten().unwrap_or_default(),
@@ -188,7 +202,7 @@ pub trait StorageBackend: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Whether a pool without a directory is known to encrypt all that it stores. Does no I/O.
+    /// Whether the pool is known to encrypt all disks and records that it stores. Does no I/O.
     fn is_encrypted(&self) -> bool {
         false
     }

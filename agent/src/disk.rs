@@ -5,6 +5,7 @@ mod location;
 pub(crate) mod mirror_target;
 pub mod native;
 pub(crate) mod nbd;
+pub mod passphrase;
 pub mod progress;
 pub mod qemu_img;
 pub(crate) mod snapshot_image;
@@ -19,12 +20,16 @@ use std::{fs, io};
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::ImageFile;
 
-pub use location::DiskLocation;
+pub use location::{DiskLocation, QemuImage};
 
 /// Folder of a pool whose files are purged when the pool runs short of space.
 pub(crate) const TRASH: &str = "trash";
 /// Folder of a pool for the trash entries that stay until a user purges them.
 pub(crate) const RETAINED: &str = "retained";
+
+/// Directory for keys and fencing records, which must not outlast a reboot. Guests that release 0.2.0
+/// started have their records there.
+pub(crate) const RUNTIME_DIR: &str = "/run/novacron/ceph";
 
 /// Unit of `st_blocks`; see stat(2).
 const STAT_BLOCK_BYTES: u64 = 512;

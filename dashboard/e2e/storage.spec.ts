@@ -153,11 +153,15 @@ test("an iSCSI pool is created, and edited without its password", { tag: "@long"
   await field("LUN").fill("3");
   await field("CHAP user").fill("novacron");
   await field("CHAP password").fill("correct-horse-1");
+  await field("Encryption passphrase").fill("short");
   // No host has this label, so the machine that runs the test logs in nowhere.
   await field("Host labels").fill("san=none");
   await save();
   await expect(field("Portals")).toHaveAttribute("aria-invalid", "true");
   await field("Portals").fill("192.0.2.10");
+  await save();
+  await expect(field("Encryption passphrase")).toHaveAttribute("aria-invalid", "true");
+  await field("Encryption passphrase").fill("a-passphrase-of-32-characters-or-more");
   await save();
   await admin.getByRole("button", { name: "Actions for san" }).click();
   await admin.getByRole("menuitem", { name: "Edit" }).click();

@@ -207,6 +207,7 @@ crate::bounds! {
     PoolSettings { projects: between(0, 256), overcommit_percent: between(1, 10_000) } parsed {
         cache: Bound { except: Some("unsafe"), ..syntax::ANY },
         key: between(1, 128).pattern("[!\"$-~]+"),
+        passphrase: syntax::ANY.pattern("[!-~]{32,128}|<redacted>"),
     } nested [backend];
     PoolBackend {
         monitors in Rbd: between(1, 7).format("host-port"),

@@ -1,5 +1,5 @@
 //! Runs the conformance suite on an unused LVM thin pool, ZFS dataset or SAN device. The arguments are the
-//! pool's `backend` in JSON, and any key. The tests on stock hosts copy this program there.
+//! pool's `backend` in JSON, and for a SAN any key and the word `encrypted`. The tests on stock hosts copy this program there.
 
 #[path = "../tests/it/storage/conformance/suite.rs"]
 mod suite;
@@ -21,8 +21,9 @@ fn main() -> Result<()> {
         let (host, name, key) =
             (new_id(), "test".parse()?, std::env::args().nth(2).map(PoolSecret));
         let pool = DesiredPool { key, ..DesiredPool::new(new_id(), name, location) };
-        let [a, b] =
-            [(); 2].map(|()| SanBackend::new(&DesiredPool { id: new_id(), ..pool.clone() }));
+        let pool = if std::env::args().nth(3).is_some() { suite::encrypted(pool) } else { pool };
+        let open = || SanBackend::new(&DesiredPool { id: new_id(), ..pool.clone() });
+        let (a, b) = (open()?, open()?);
         a.format(host, &serde_json::from_str(r#"{"pool": "test"}"#)?)?;
         [&a, &b].iter().try_for_each(|it| it.activate(host).map(drop))?;
         return suite::run_suite([&a, &b]);

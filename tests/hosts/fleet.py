@@ -115,6 +115,11 @@ class Fleet:
         wait_for("the pool", lambda: host.name in self.cli(f"pool show {pool}"))
         wait_for("the agent to know the pool", attempt)
 
+    def passphrase_option(self):
+        """Returns the option of `pool create` that encrypts a shared pool."""
+        (file := self.work / "passphrase").write_text("a-passphrase-of-32-characters-or-more")
+        return f"--passphrase-file {file}"
+
     def import_guest(self):
         cmdline = shlex.quote((GUEST / "cmdline").read_text().strip())
         self.cli(f"image import small --kernel {GUEST}/vmlinuz --initrd {GUEST}/initrd.img --cmdline {cmdline} "

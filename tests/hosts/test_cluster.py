@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from fleet import DATA_DISK, LEASE_S, Fleet
-from machine import OUTSIDE, ROOT, wait_for
-from model import VM, DiskModel
+from machine import OUTSIDE, ROOT, run, wait_for
+from model import DiskModel
 
 
 @pytest.fixture(scope="module")
@@ -45,26 +45,49 @@ def test_random_operations_keep_the_data_in_a_directory(fleet):
     DiskModel(fleet, "local", can_encrypt=True).run()
 
 
-def test_random_operations_keep_the_data_on_nfs(fleet):
+@pytest.fixture(scope="module")
+def nfs_mount(fleet):
     fleet.serve_nfs()
     # Not version 4.2: see findings/ganesha-read-plus.sh.
     for host in fleet.hosts:
         host.run(f"echo '{OUTSIDE}:/pool /nas nfs vers=4.1,hard,_netdev,nofail 0 0' >>/etc/fstab; mkdir /nas; mount /nas")
-    fleet.cli("pool create nas --shared /nas")
-    wait_for("the pool", lambda: fleet.json("pool show nas")["state"] == "ready")
-    DiskModel(fleet, "nas").run()
+    return "/nas"
 
 
-def test_random_operations_keep_the_data_on_ceph(fleet):
+@pytest.fixture(scope="module")
+def ceph_key(fleet):
     key = fleet.work / "ceph/key"
     fleet.serve("ceph", ROOT / "tests/scripts/lab/ceph.sh", key.parent, OUTSIDE)
     wait_for("Ceph", key.exists)
-    fleet.cli(f"pool create ceph --rbd vms --monitor {OUTSIDE} --user novacron --key-file {key}")
-    wait_for("the pool", lambda: fleet.json("pool show ceph")["state"] == "ready")
-    DiskModel(fleet, "ceph").run()
-    fleet.cli(f"vm delete {VM}")
-    # Checking the pool would slow down the emulated hosts in the remaining tests.
-    wait_for("the pool's removal", lambda: fleet.cli("trash purge --all >/dev/null; echo") or fleet.cli("pool delete ceph"))
+    return key
+
+
+@pytest.fixture(params=["plain", "encrypted"])
+def encryption(request):
+    return request.param
+
+
+def run_model_in_shared_pool(fleet, location, encryption):
+    is_encrypted = encryption == "encrypted"
+    fleet.cli(f"pool create shared {location} {fleet.passphrase_option() * is_encrypted}")
+    wait_for("the pool", lambda: fleet.json("pool show shared")["state"] == "ready")
+    try:
+        DiskModel(fleet, "shared", can_encrypt=is_encrypted).run()
+    finally:
+        fleet.reset()
+        # Checking the pool would slow down the emulated hosts in the remaining tests.
+        wait_for("the pool's removal", lambda: fleet.cli("trash purge --all >/dev/null; echo") or fleet.cli("pool delete shared"))
+
+
+def test_random_operations_keep_the_data_on_nfs(fleet, nfs_mount, encryption):
+    fleet.hosts[0].run(f"mkdir {nfs_mount}/{encryption}")
+    run_model_in_shared_pool(fleet, f"--shared {nfs_mount}/{encryption}", encryption)
+
+
+def test_random_operations_keep_the_data_on_ceph(fleet, ceph_key, encryption):
+    # The storage would remember the previous pool.
+    run(f"cd {ceph_key.parent}; rados --conf ceph.conf purge vms --yes-i-really-really-mean-it")
+    run_model_in_shared_pool(fleet, f"--rbd vms --monitor {OUTSIDE} --user novacron --key-file {ceph_key}", encryption)
 
 
 def test_shutdown_migrates_one_guest_and_replicates_the_last_writes_of_another(fleet):

@@ -23,16 +23,17 @@ def fleet(request):
         release, fleet.protocol = request.param.split("-")
         hosts = [fleet.boot(release) for _ in range(2)]
         fleet.target = target = {"iscsi": IscsiTarget, "nvme": NvmeTarget}[fleet.protocol](fleet)
+        fleet.is_encrypted = release == "bookworm"
         fleet.start_member()
         fleet.cli(f"site create shop --lease {LEASE_S}s")
 
         def set_up(host):
-            fleet.join(host, '[reserve]\ndisk = "0MiB"', site="shop")
+            fleet.join(host, '[reserve]\ndisk = "0MiB"', site="shop", can_encrypt=fleet.is_encrypted)
             target.admit(host)
 
         list(threads.map(set_up, hosts))
         with pytest.raises(CommandError, match=target.refusal):
-            create_pool(fleet, "san", POOL_LUN, key=target.wrong_key)
+            create_pool(fleet, "san", POOL_LUN, key=target.wrong_key, is_encrypted=fleet.is_encrypted)
         fleet.cli(f"pool edit san --key-file {key_file(fleet, target.key)}")
         wait_for("the login", lambda: fleet.cli("pool format san --host h1"))
         await_pool(fleet, "san", len(hosts))
@@ -45,7 +46,8 @@ def key_file(fleet, key):
     return file
 
 
-def create_pool(fleet, name, lun, options="", key=None):
+def create_pool(fleet, name, lun, options="", key=None, is_encrypted=False):
+    options += f" {fleet.passphrase_option()}" * is_encrypted
     options += "".join(f" --portal {portal}" for portal in fleet.target.portals)
     fleet.cli(f"pool create {name} {fleet.target.options(lun)} --key-file {key_file(fleet, key or fleet.target.key)} {options}")
 
@@ -62,7 +64,7 @@ def test_backend_conforms(fleet):
     [host, _], program = fleet.hosts, fleet.work / "conformance"
     run(["strip", "-o", program, ROOT / "target/debug/examples/pool_conformance"])
     host.upload("/root", program)
-    host.run(f"chmod +x conformance; ./conformance '{json.dumps(fleet.target.backend(CONFORMANCE_LUN))}' {fleet.target.key}")
+    host.run(f"chmod +x conformance; ./conformance '{json.dumps(fleet.target.backend(CONFORMANCE_LUN))}' {fleet.target.key} {'encrypted' * fleet.is_encrypted}")
 
 
 def test_guest_outlasts_the_loss_of_one_path_and_pauses_without_any(fleet):
@@ -190,7 +192,7 @@ def test_copy_of_a_lun_gets_no_write_of_the_original_and_no_guest_gets_the_lun(f
     run(f"cp {fleet.target.files[POOL_LUN]} {copy}; tgtadm --mode logicalunit --op new --tid 1 --lun {COPY_LUN} --backing-store {copy}")
     with Counter(fleet, "db") as counter:
         with pytest.raises(CommandError, match="it sees the storage of pool san"):
-            create_pool(fleet, "copy", COPY_LUN, ON_H1)
+            create_pool(fleet, "copy", COPY_LUN, ON_H1, is_encrypted=fleet.is_encrypted)
         before = run(f"tail --bytes=+64M {copy} | md5sum")
         for _ in range(20):
             counter.await_progress()
@@ -205,4 +207,4 @@ def test_copy_of_a_lun_gets_no_write_of_the_original_and_no_guest_gets_the_lun(f
 
 
 def test_random_operations_keep_the_data(fleet):
-    DiskModel(fleet, "san").run()
+    DiskModel(fleet, "san", can_encrypt=fleet.is_encrypted).run()

@@ -3,24 +3,31 @@
 //! In a local pool, a clone's backing file is in the host's image cache. In a shared pool, it is
 //! `<folder>/base-<digest>.img`, a hard link to `images/<digest>.img`. The link count thus tells
 //! whether an image is in use, and deleting from `images/` can never break a disk.
+//!
+//! In an encrypted pool, a disk is a copy of its image, and has no backing file.
 
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use novacron_atomic_file::{AtomicFile, sync_parent};
-use novacron_protocol::ByteCount;
-use novacron_protocol::storage::pool::{LockSupport, PoolSpace};
+use novacron_protocol::storage::pool::{DesiredPool, LockSupport, PoolSpace};
+use novacron_protocol::{ByteCount, ObjectId, VmId};
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
+use super::encrypted::{Container, EncryptedDisk, PoolEncryption};
 use super::lock_test::LockTest;
 use super::{CachedImage, PoolKey, StorageBackend};
+use crate::disk::native::{NativeDisk, NativeSource};
+use crate::disk::passphrase::PassphraseId;
 use crate::disk::progress::CopyObserver;
 use crate::disk::{
-    DiskLocation, RETAINED, StorageError, StorageResult, allocated_bytes, available_in, free_in,
-    qemu_img, require_space,
+    DiskLocation, QemuImage, RETAINED, StorageError, StorageResult, allocated_bytes, available_in,
+    free_in, qemu_img, require_space,
 };
 use crate::encryption;
 use crate::files::{self, Fsync, make_dir};
@@ -34,6 +41,7 @@ const NEW_DISK_BYTES: u64 = 1 << 20;
 pub struct DirectoryBackend {
     root: PathBuf,
     is_shared: bool,
+    encryption: PoolEncryption,
     /// Keeps VMs that start together from each copying the same image.
     importing: Mutex<()>,
     lock_test: Mutex<LockTest>,
@@ -42,12 +50,21 @@ pub struct DirectoryBackend {
 impl DirectoryBackend {
     /// Returns a pool that only this host uses.
     pub fn local(root: PathBuf) -> Self {
-        Self { root, is_shared: false, importing: Mutex::default(), lock_test: Mutex::default() }
+        let (encryption, importing, lock_test) = Default::default();
+        Self { root, is_shared: false, encryption, importing, lock_test }
     }
 
     /// Returns a pool that all of its hosts have mounted at `root`.
     pub fn shared(root: PathBuf) -> Self {
         Self { is_shared: true, ..Self::local(root) }
+    }
+
+    /// Makes a shared pool use the passphrase of `desired`, if that has one.
+    ///
+    /// # Errors
+    /// If the passphrase cannot be stored on this host.
+    pub fn with_encryption_of(self, desired: &DesiredPool) -> StorageResult<Self> {
+        Ok(Self { encryption: PoolEncryption::of(desired)?, ..self })
     }
 
     /// Returns the path of `folder`, after refreshing the kernel's view of it. Linux's NFS client
@@ -97,6 +114,20 @@ impl DirectoryBackend {
         Ok((image.clone(), own))
     }
 
+    /// Writes an encrypted disk of `size` to `path`, with the content of `from`.
+    fn write_encrypted(
+        &self,
+        (path, passphrase): (&Path, PassphraseId),
+        size: ByteCount,
+        from: Option<QemuImage>,
+        observer: &dyn CopyObserver,
+    ) -> StorageResult<()> {
+        qemu_img::write_header(path, size, Some(passphrase))?;
+        let disk = EncryptedDisk { container: SharedFile::at(path), passphrase };
+        from.map_or(Ok(()), |from| qemu_img::fill(&from, &disk, observer))?;
+        File::open(path).and_then(|file| file.sync_all()).map_err(failed("write", path))
+    }
+
     /// Hides a disk from other users. NFS 4 lacks the POSIX ACLs that do this in a local pool.
     fn make_private(&self, path: &Path) -> io::Result<()> {
         if self.is_shared {
@@ -116,6 +147,10 @@ impl StorageBackend for DirectoryBackend {
         Some(&self.root)
     }
 
+    fn is_encrypted(&self) -> bool {
+        self.encryption.passphrase().is_some()
+    }
+
     fn space(&self) -> StorageResult<PoolSpace> {
         let taken = allocated_by_disks(&self.root).map_err(failed("measure", &self.root))?;
         let free = free_in(&self.root).map_err(failed("measure", &self.root))?;
@@ -129,7 +164,7 @@ impl StorageBackend for DirectoryBackend {
     }
 
     fn locate(&self, key: &PoolKey) -> DiskLocation {
-        DiskLocation::File(self.root.join(&key.folder).join(&key.file))
+        locate(&self.root.join(&key.folder).join(&key.file), self.encryption.passphrase())
     }
 
     fn list(&self, folder: &str) -> StorageResult<Vec<String>> {
@@ -160,17 +195,30 @@ impl StorageBackend for DirectoryBackend {
     ) -> StorageResult<()> {
         self.require_space(0)?;
         let path = self.new_path(key)?;
-        let base = base.map(|base| self.backing(&path, base)).transpose()?;
-        let create = |path: &Path| match &base {
-            Some((image, base)) => qemu_img::ensure(path, image, base, Some(size)),
-            None => qemu_img::ensure_empty(path, size),
+        // An encrypted disk is filled from the host's cache, because the pool's copy would be plain.
+        let find = |base: &CachedImage| {
+            if self.is_encrypted() { Ok(base.clone()) } else { self.backing(&path, base) }
+        };
+        let base = base.map(find).transpose()?;
+        let create = |path: &Path| match (&base, self.encryption.passphrase()) {
+            (Some((image, base)), None) => qemu_img::ensure(path, image, base, Some(size)),
+            (None, None) => qemu_img::ensure_empty(path, size),
+            (Some((image, base)), Some(passphrase)) => {
+                qemu_img::check_fits(image, size)?;
+                self.require_space(image.size.0)?;
+                let from = qemu_img::base_image(image, base);
+                self.write_encrypted((path, passphrase), size, Some(from), &|| false)
+            }
+            (None, Some(passphrase)) => {
+                self.write_encrypted((path, passphrase), size, None, &|| false)
+            }
         };
         if !self.is_shared {
             return create(&path);
         }
         // Unlike a rename, a link cannot replace a disk that another host has just created.
         let draft = path.with_file_name(format!("{}.new", Uuid::new_v4()));
-        create(&draft)?;
+        create(&draft).inspect_err(|_| drop(files::remove(&draft)))?;
         let linked = self.make_private(&draft).and_then(|()| fs::hard_link(&draft, &path));
         linked.and(files::remove(&draft)).and(sync_parent(&path)).map_err(failed("create", &path))
     }
@@ -183,11 +231,15 @@ impl StorageBackend for DirectoryBackend {
         observer: &dyn CopyObserver,
     ) -> StorageResult<()> {
         let path = self.new_path(key)?;
+        let base = base.filter(|_| !self.is_encrypted());
         let base = base.map(|base| self.backing(&path, base)).transpose()?;
         let draft = path.with_extension("draft");
+        let is_encrypted_volume = key.folder.parse::<VmId>().is_err()
+            && from.native().is_some_and(NativeDisk::is_encrypted)
+            && !encryption::storage_keys().is_empty();
         // The folder of detached volumes is not encrypted, but some of its files are.
         if !self.is_shared
-            && from.file().is_some_and(encryption::is_encrypted)
+            && (from.file().is_some_and(encryption::is_encrypted) || is_encrypted_volume)
             && !encryption::is_encrypted(&self.folder(&key.folder))
             && encryption::is_supported(&self.root)
         {
@@ -198,19 +250,35 @@ impl StorageBackend for DirectoryBackend {
             let renamed = synced.and_then(|()| files::rename_durably(&draft, &path));
             renamed.map_err(failed("create", &path))
         };
-        let copied = qemu_img::copy(from, &draft, base.as_ref(), observer).and_then(commit);
-        copied.inspect_err(|_| drop(files::remove(&draft)))
+        let copied = match self.encryption.passphrase() {
+            Some(passphrase) => self.write_encrypted(
+                (&draft, passphrase),
+                from.size()?,
+                Some(from.qemu_image()),
+                observer,
+            ),
+            None => qemu_img::copy(from, &draft, base.as_ref(), observer),
+        };
+        copied.and_then(commit).inspect_err(|_| drop(files::remove(&draft)))
     }
 
     fn grow(&self, key: &PoolKey, size: ByteCount) -> StorageResult<()> {
-        qemu_img::grow(&self.path(key), size)
+        let path = self.path(key);
+        match self.locate(key) {
+            // Reading the header needs no process.
+            DiskLocation::Native(disk) if qemu_img::size_of(&path)? < size => disk.grow(size),
+            _ => qemu_img::grow(&path, size),
+        }
     }
 
     fn flatten(&self, key: &PoolKey) -> StorageResult<()> {
-        qemu_img::flatten(&self.path(key))
+        if self.is_encrypted() { Ok(()) } else { qemu_img::flatten(&self.path(key)) }
     }
 
     fn rebase(&self, key: &PoolKey, base: &CachedImage) -> StorageResult<()> {
+        if self.is_encrypted() {
+            return Ok(());
+        }
         let path = self.path(key);
         let (image, base) = self.backing(&path, base)?;
         qemu_img::set_backing_file(&path, &image, &base)?;
@@ -254,17 +322,57 @@ impl StorageBackend for DirectoryBackend {
 
     fn read_record(&self, key: &PoolKey) -> StorageResult<Option<Vec<u8>>> {
         let path = self.path(key);
-        files::optional(fs::read(&path)).map_err(failed("read", &path))
+        let stored = files::optional(fs::read(&path)).map_err(failed("read", &path))?;
+        stored.map(|it| self.encryption.open_record(key, it)).transpose()
     }
 
     fn write_record(&self, key: &PoolKey, content: Option<&[u8]>) -> StorageResult<()> {
         let path = if content.is_some() { self.new_path(key)? } else { self.path(key) };
         let written = match content {
-            Some(content) => files::replace(&path, content, Fsync::Yes),
+            Some(content) => {
+                files::replace(&path, &self.encryption.seal_record(content), Fsync::Yes)
+            }
             None => files::remove(&path).and(files::optional(sync_parent(&path)).map(drop)),
         };
         written.map_err(failed("write", &path))
     }
+}
+
+/// The file of an encrypted disk. QEMU's locks keep it from a second writer.
+#[derive(Debug, derive_more::Display)]
+struct SharedFile(String);
+
+impl SharedFile {
+    /// The path of a shared pool is ASCII.
+    fn at(path: &Path) -> Self {
+        Self(path.to_string_lossy().into_owned())
+    }
+}
+
+impl Container for SharedFile {
+    fn identity(&self) -> (ObjectId, &str) {
+        (ObjectId::from_uuid(Uuid::nil()), &self.0)
+    }
+
+    fn source(&self) -> NativeSource<'_> {
+        NativeSource::File(Path::new(&self.0))
+    }
+
+    fn qemu_options(&self) -> Value {
+        json!({ "driver": "file", "filename": self.0 })
+    }
+
+    fn exists(&self) -> StorageResult<bool> {
+        let path = Path::new(&self.0);
+        path.try_exists().map_err(failed("access", path))
+    }
+}
+
+/// Returns the disk in the file `path`.
+pub(super) fn locate(path: &Path, passphrase: Option<PassphraseId>) -> DiskLocation {
+    let encrypted = |passphrase| EncryptedDisk { container: SharedFile::at(path), passphrase };
+    passphrase
+        .map_or_else(|| path.to_owned().into(), |it| DiskLocation::Native(Arc::new(encrypted(it))))
 }
 
 /// Copies the image `cached` to `own`, and offers it to other clones as `common`.

@@ -2,6 +2,8 @@
 //!
 //! A disk is the raw image `novacron.<folder>.<file>`. The records of a folder are values of one
 //! RADOS object. Images with other names are never touched, so other software can share the pool.
+//!
+//! In an encrypted pool, the RBD image holds a qcow2 image, which has the disk's size and snapshots.
 
 mod command;
 mod image;
@@ -16,8 +18,10 @@ use uuid::Uuid;
 
 use self::image::RbdImage;
 use self::pool::{RbdPool, record_object};
+use super::encrypted::{EncryptedDisk, PoolEncryption};
 use super::{CachedImage, PoolKey, StorageBackend};
-use crate::disk::native::{NativeDisk as _, NetworkSource};
+use crate::disk::native::{NativeDisk, NetworkSource};
+use crate::disk::passphrase::PassphraseId;
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
 
@@ -33,6 +37,7 @@ const DRAFT_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 #[derive(Debug)]
 pub struct RbdBackend {
     pool: Arc<RbdPool>,
+    encryption: PoolEncryption,
 }
 
 impl RbdBackend {
@@ -50,11 +55,23 @@ impl RbdBackend {
         let (name, user) = (pool.to_string(), user.to_string());
         let pool = RbdPool { id: desired.id, monitors: monitors.clone(), name, user };
         pool.configure(key)?;
-        Ok(Self { pool: Arc::new(pool) })
+        Ok(Self { pool: Arc::new(pool), encryption: PoolEncryption::of(desired)? })
     }
 
     fn image(&self, PoolKey { folder, file }: &PoolKey) -> RbdImage {
         self.pool.image(prefix(folder) + &replace_suffix(file, ".qcow2", ".raw"))
+    }
+
+    fn disk(&self, image: &RbdImage) -> Arc<dyn NativeDisk> {
+        disk_in(image.clone(), self.encryption.passphrase())
+    }
+
+    /// Creates `image` as an empty disk of `size`.
+    fn create_empty(&self, image: &RbdImage, size: ByteCount) -> StorageResult<()> {
+        match self.encryption.passphrase() {
+            Some(passphrase) => image.create_encrypted(size, passphrase),
+            None => image.create(size),
+        }
     }
 
     fn new_draft(&self) -> RbdImage {
@@ -77,8 +94,8 @@ impl RbdBackend {
             return Ok(());
         }
         let imported = self.build(&base, |draft| {
-            draft.create(file.virtual_size)?;
-            qemu_img::fill(path, qemu_img::format_of(file), draft, &|| false)?;
+            self.create_empty(draft, file.virtual_size)?;
+            qemu_img::fill(&qemu_img::base_image(file, path), &*self.disk(draft), &|| false)?;
             draft.add_snapshot(BASE_SNAPSHOT)
         });
         // The import also fails if another host finished first.
@@ -94,12 +111,16 @@ impl StorageBackend for RbdBackend {
         true
     }
 
+    fn is_encrypted(&self) -> bool {
+        self.encryption.passphrase().is_some()
+    }
+
     fn space(&self) -> StorageResult<PoolSpace> {
         self.pool.space()
     }
 
     fn locate(&self, key: &PoolKey) -> DiskLocation {
-        DiskLocation::Native(Arc::new(self.image(key)))
+        DiskLocation::Native(self.disk(&self.image(key)))
     }
 
     fn list(&self, folder: &str) -> StorageResult<Vec<String>> {
@@ -113,7 +134,15 @@ impl StorageBackend for RbdBackend {
     }
 
     fn size(&self, key: &PoolKey) -> StorageResult<Option<ByteCount>> {
-        self.image(key).size_if_found()
+        let image = self.image(key);
+        match image.size_if_found()? {
+            Some(_) if self.is_encrypted() => self.disk(&image).size().map(Some),
+            size => Ok(size),
+        }
+    }
+
+    fn exists(&self, key: &PoolKey) -> StorageResult<bool> {
+        Ok(self.image(key).size_if_found()?.is_some())
     }
 
     fn is_open(&self, key: &PoolKey) -> bool {
@@ -127,8 +156,8 @@ impl StorageBackend for RbdBackend {
         size: ByteCount,
     ) -> StorageResult<()> {
         self.build(&self.image(key), |draft| match base {
-            Some(base) => self.clone_base(draft, base).and_then(|()| draft.grow(size)),
-            None => draft.create(size),
+            Some(base) => self.clone_base(draft, base).and_then(|()| self.disk(draft).grow(size)),
+            None => self.create_empty(draft, size),
         })
     }
 
@@ -140,17 +169,17 @@ impl StorageBackend for RbdBackend {
         observer: &dyn CopyObserver,
     ) -> StorageResult<()> {
         let size = from.size()?;
-        let ((source, format), image) = (from.qemu_name(), self.image(key));
+        let (source, image) = (from.qemu_image(), self.image(key));
         self.build(&image, |draft| {
-            draft.create(size)?;
-            qemu_img::fill(source, format.as_str(), draft, observer)?;
+            self.create_empty(draft, size)?;
+            qemu_img::fill(&source, &*self.disk(draft), observer)?;
             // RBD cannot rename over an image. After a crash here, the caller still has `from`.
             image.remove()
         })
     }
 
     fn grow(&self, key: &PoolKey, size: ByteCount) -> StorageResult<()> {
-        self.image(key).grow(size)
+        self.disk(&self.image(key)).grow(size)
     }
 
     fn flatten(&self, key: &PoolKey) -> StorageResult<()> {
@@ -188,21 +217,33 @@ impl StorageBackend for RbdBackend {
     }
 
     fn read_record(&self, key: &PoolKey) -> StorageResult<Option<Vec<u8>>> {
-        self.pool.value(&record_object(&key.folder), &key.file)
+        let stored = self.pool.value(&record_object(&key.folder), &key.file)?;
+        stored.map(|it| self.encryption.open_record(key, it)).transpose()
     }
 
     fn write_record(&self, key: &PoolKey, content: Option<&[u8]>) -> StorageResult<()> {
-        self.pool.set_value(&record_object(&key.folder), &key.file, content)
+        let stored = content.map(|it| self.encryption.seal_record(it));
+        self.pool.set_value(&record_object(&key.folder), &key.file, stored.as_deref())
     }
 }
 
 /// Returns the image that `source` describes, if it is one. It needs no monitors to be operated on.
-pub(super) fn locate(source: &NetworkSource) -> Option<DiskLocation> {
+pub(super) fn locate(
+    source: &NetworkSource,
+    passphrase: Option<PassphraseId>,
+) -> Option<DiskLocation> {
     let (pool, image) =
         source.name.split_once('/').filter(|_| source.protocol == image::PROTOCOL)?;
     let (id, monitors, user) = (source.secret, source.hosts.clone(), source.user.clone());
     let pool = Arc::new(RbdPool { id, monitors, name: pool.to_owned(), user });
-    Some(DiskLocation::Native(Arc::new(pool.image(image))))
+    Some(DiskLocation::Native(disk_in(pool.image(image), passphrase)))
+}
+
+fn disk_in(image: RbdImage, passphrase: Option<PassphraseId>) -> Arc<dyn NativeDisk> {
+    match passphrase {
+        Some(passphrase) => Arc::new(EncryptedDisk { container: image, passphrase }),
+        None => Arc::new(image),
+    }
 }
 
 /// Deletes this host's files about the storage pool `id`, if there are any.

@@ -29,45 +29,51 @@ use rustix::fs::OFlags;
 use uuid::Uuid;
 
 use self::client::SanPool;
-use self::disk::{SanDisk, capacity_for};
+use self::disk::SanDisk;
 pub(super) use self::request::SanRequest;
 use self::request::{BASES, DRAFTS, SanAction, VolumeKey};
+use super::encrypted::PoolEncryption;
 use super::{CachedImage, PoolKey, PoolOwner, StorageBackend};
-use crate::disk::native::NativeDisk as _;
+use crate::disk::passphrase::PassphraseId;
 use crate::disk::progress::CopyObserver;
-use crate::disk::{DiskLocation, StorageError, StorageResult, qemu_img};
+use crate::disk::{DiskLocation, QemuImage, StorageError, StorageResult, qemu_img};
 
 /// A pool on a shared block device.
 #[derive(Debug)]
 pub struct SanBackend {
     pool: Arc<SanPool>,
+    encryption: PoolEncryption,
     /// Keeps VMs that start together from each importing the same image.
     importing: Mutex<()>,
 }
 
 impl SanBackend {
     /// Returns the backend of `desired`, without accessing it.
-    pub fn new(desired: &DesiredPool) -> Self {
+    ///
+    /// # Errors
+    /// If the pool's passphrase cannot be stored on this host.
+    pub fn new(desired: &DesiredPool) -> StorageResult<Self> {
         let pool = SanPool::of(desired.id);
         pool.configure(desired.backend.clone(), desired.key.clone());
-        Self { pool, importing: Mutex::default() }
+        Ok(Self { pool, encryption: PoolEncryption::of(desired)?, importing: Mutex::default() })
     }
 
     fn disk(&self, key: &PoolKey) -> SanDisk {
-        SanDisk::new(&self.pool, key.clone())
+        SanDisk::new(&self.pool, key.clone(), self.encryption.passphrase())
     }
 
-    /// Lets `fill` write to an empty disk of `size` on a volume of `capacity`, and then takes the action
+    /// Lets `fill` write to an empty disk of `size` on a volume with room for `data`, and then takes the action
     /// that `publish` returns for that draft.
     fn build(
         &self,
-        (size, capacity): (ByteCount, ByteCount),
+        (size, data): (ByteCount, ByteCount),
         fill: impl FnOnce(&SanDisk) -> StorageResult<()>,
         publish: impl FnOnce(PoolKey) -> SanAction,
     ) -> StorageResult<()> {
         let key = PoolKey::new(DRAFTS, Uuid::new_v4().simple().to_string());
         let draft = self.disk(&key);
-        let built = self.pool.call(SanAction::CreateDraft(key.clone(), capacity));
+        let built =
+            self.pool.call(SanAction::CreateDraft(key.clone(), draft.capacity_for(data, 0)));
         built
             .and_then(|()| draft.write_header(size))
             .and_then(|()| fill(&draft))
@@ -87,10 +93,9 @@ impl SanBackend {
             FileRole::RawDisk => None,
             _ => qemu_img::query(&["measure", "-O", "qcow2"], path)?["required"].as_u64(),
         };
-        let sizes =
-            (image.virtual_size, capacity_for(used.map_or(image.virtual_size, ByteCount), 0));
+        let sizes = (image.virtual_size, used.map_or(image.virtual_size, ByteCount));
         let fill =
-            |draft: &SanDisk| qemu_img::fill(path, qemu_img::format_of(image), draft, &|| false);
+            |draft: &SanDisk| qemu_img::fill(&qemu_img::base_image(image, path), draft, &|| false);
         let publish =
             |draft| SanAction::Publish { draft, key: key.clone(), base: None, replaces: false };
         match self.build(sizes, fill, publish) {
@@ -104,6 +109,10 @@ impl SanBackend {
 impl StorageBackend for SanBackend {
     fn is_shared(&self) -> bool {
         true
+    }
+
+    fn is_encrypted(&self) -> bool {
+        self.encryption.passphrase().is_some()
     }
 
     fn format(&self, host: ObjectId, request: &FormatDrives) -> StorageResult<()> {
@@ -150,20 +159,16 @@ impl StorageBackend for SanBackend {
         base: Option<&CachedImage>,
         size: ByteCount,
     ) -> StorageResult<()> {
-        if let Some((image, _)) = base.filter(|(image, _)| size < image.virtual_size) {
-            let text =
-                format!("disk size {size} is less than the image size {}", image.virtual_size);
-            return Err(StorageError::Refused(text));
-        }
+        base.map_or(Ok(()), |(image, _)| qemu_img::check_fits(image, size))?;
         let base = base.map(|it| self.base(it)).transpose()?;
         let source = base.as_ref().map(|it| self.disk(it));
         let fill = |draft: &SanDisk| match &source {
-            Some(source) => qemu_img::fill(source.qemu_name(), "qcow2", draft, &|| false),
+            Some(source) => qemu_img::fill(&QemuImage::of(source), draft, &|| false),
             None => Ok(()),
         };
         let (key, base) = (key.clone(), base.map(|it| it.file));
         let publish = |draft| SanAction::Publish { draft, key, base, replaces: false };
-        self.build((size, capacity_for(size, 0)), fill, publish)
+        self.build((size, size), fill, publish)
     }
 
     fn import(
@@ -174,13 +179,10 @@ impl StorageBackend for SanBackend {
         observer: &dyn CopyObserver,
     ) -> StorageResult<()> {
         let size = from.size()?;
-        let fill = |draft: &SanDisk| {
-            let (source, format) = from.qemu_name();
-            qemu_img::fill(source, format.as_str(), draft, observer)
-        };
+        let fill = |draft: &SanDisk| qemu_img::fill(&from.qemu_image(), draft, observer);
         let publish =
             |draft| SanAction::Publish { draft, key: key.clone(), base: None, replaces: true };
-        self.build((size, capacity_for(size, 0)), fill, publish)
+        self.build((size, size), fill, publish)
     }
 
     fn grow(&self, key: &PoolKey, size: ByteCount) -> StorageResult<()> {
@@ -210,11 +212,12 @@ impl StorageBackend for SanBackend {
     fn read_record(&self, key: &PoolKey) -> StorageResult<Option<Vec<u8>>> {
         let text: Option<String> = self.pool.call(SanAction::ReadRecord(key.clone()))?;
         let content = text.map(|it| BASE64_STANDARD.decode(it)).transpose();
-        content.map_err(|error| StorageError::Unavailable(error.to_string()))
+        let stored = content.map_err(|error| StorageError::Unavailable(error.to_string()))?;
+        stored.map(|it| self.encryption.open_record(key, it)).transpose()
     }
 
     fn write_record(&self, key: &PoolKey, content: Option<&[u8]>) -> StorageResult<()> {
-        self.pool.call(match content {
+        self.pool.call(match content.map(|it| self.encryption.seal_record(it)) {
             Some(content) => SanAction::WriteRecord(key.clone(), BASE64_STANDARD.encode(content)),
             None => SanAction::Remove(VolumeKey::Record(key.clone())),
         })
@@ -222,9 +225,9 @@ impl StorageBackend for SanBackend {
 }
 
 /// Returns the disk whose device is `path`, if that is in a SAN pool.
-pub(super) fn locate(path: &Path) -> Option<DiskLocation> {
+pub(super) fn locate(path: &Path, passphrase: Option<PassphraseId>) -> Option<DiskLocation> {
     let (pool, key) = request::parse_link(path)?;
-    Some(DiskLocation::Native(Arc::new(SanDisk::new(&SanPool::of(pool), key))))
+    Some(DiskLocation::Native(Arc::new(SanDisk::new(&SanPool::of(pool), key, passphrase))))
 }
 
 /// Whether the block `device` holds a SAN pool. Blocks.
@@ -249,12 +252,13 @@ mod tests {
     fn disk_is_recognised_by_its_device_and_keeps_its_format() {
         let device = PoolBackend::SharedDevice { device: "/dev/disk/by-id/a".to_owned() };
         let pool = DesiredPool::new(ObjectId::from_uuid(Uuid::max()), "a".parse().unwrap(), device);
-        let disk = SanBackend::new(&pool).locate(&PoolKey::new("volumes", "1.data.shop.qcow2"));
-        let found = locate(disk.device().unwrap()).unwrap();
+        let disk =
+            SanBackend::new(&pool).unwrap().locate(&PoolKey::new("volumes", "1.data.shop.qcow2"));
+        let found = locate(disk.device().unwrap(), None).unwrap();
         assert_eq!(
             (&found, found.resolve().1.as_str(), found.raw_device()),
             (&disk, "qcow2", None)
         );
-        assert_eq!(locate(Path::new("/dev/novacron/zfs/tank/novacron.a")), None);
+        assert_eq!(locate(Path::new("/dev/novacron/zfs/tank/novacron.a"), None), None);
     }
 }

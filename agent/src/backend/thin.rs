@@ -212,17 +212,13 @@ impl StorageBackend for ThinBackend {
         let Some((image, path)) = base else {
             return self.pool.change(|_| Ok(vec![ThinStep::Create { name, size, labels }]));
         };
-        if size < image.virtual_size {
-            let text =
-                format!("disk size {size} is less than the image size {}", image.virtual_size);
-            return Err(StorageError::Refused(text));
-        }
+        qemu_img::check_fits(image, size)?;
         let (base, _importing) =
             (PoolKey::new(BASES, image.digest.to_string()), self.importing.lock());
         if !self.exists(&base)? {
             self.require_space(image.size)?;
             self.build((VolumeRole::Disk, &base), image.virtual_size, |draft| {
-                qemu_img::fill(path, qemu_img::format_of(image), draft, &|| false)
+                qemu_img::fill(&qemu_img::base_image(image, path), draft, &|| false)
             })?;
         }
         self.pool.change(|listing| {
@@ -252,9 +248,9 @@ impl StorageBackend for ThinBackend {
                 Ok(cloning(&from, name, naming::with_base(&VolumeRole::Disk.labels(key), base)))
             });
         }
-        let (source, format) = from.qemu_name();
+        let source = from.qemu_image();
         self.build((VolumeRole::Disk, key), from.size()?, |draft| {
-            qemu_img::fill(source, format.as_str(), draft, observer)
+            qemu_img::fill(&source, draft, observer)
         })
     }
 

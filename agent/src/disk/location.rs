@@ -2,10 +2,12 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use super::link::{self, DiskFormat};
 use super::native::{NativeDisk, NativeSource};
+use super::passphrase::PassphraseId;
 use super::{StorageError, StorageResult};
 
 /// Where QEMU finds a disk.
@@ -18,7 +20,7 @@ pub enum DiskLocation {
 }
 
 impl DiskLocation {
-    /// Returns the disk's path, if it is a file.
+    /// Returns the disk's path, if it is a plain file.
     pub fn file(&self) -> Option<&Path> {
         match self {
             Self::File(path) => Some(path),
@@ -26,7 +28,15 @@ impl DiskLocation {
         }
     }
 
-    /// Returns the disk, unless it is a file.
+    /// Like [`Self::file`], also for a file that QEMU encrypts.
+    pub(crate) fn any_file(&self) -> Option<&Path> {
+        match self.native().map(NativeDisk::source) {
+            Some(NativeSource::File(path)) => Some(path),
+            _ => self.file(),
+        }
+    }
+
+    /// Returns the disk, unless it is a plain file.
     pub fn native(&self) -> Option<&dyn NativeDisk> {
         match self {
             Self::File(_) => None,
@@ -38,7 +48,7 @@ impl DiskLocation {
     pub fn device(&self) -> Option<&Path> {
         match self.native()?.source() {
             NativeSource::Device(path) => Some(path),
-            NativeSource::Network(_) => None,
+            NativeSource::File(_) | NativeSource::Network(_) => None,
         }
     }
 
@@ -70,12 +80,52 @@ impl DiskLocation {
         (Self::File(file), format)
     }
 
-    /// Returns the file name and format with which `qemu-img` and `qemu-nbd` open the disk.
-    pub fn qemu_name(&self) -> (OsString, DiskFormat) {
+    /// Returns how `qemu-img` and `qemu-nbd` open the disk. It may block, as [`NativeDisk::qemu_name`] does.
+    pub fn qemu_image(&self) -> QemuImage {
         match self.resolve() {
-            (Self::File(path), format) => (path.into(), format),
-            (Self::Native(disk), format) => (disk.qemu_name().into(), format),
+            (Self::File(path), format) => QemuImage::file(&path, format),
+            (Self::Native(disk), _) => QemuImage::of(&*disk),
         }
+    }
+}
+
+/// A disk as an argument of QEMU's programs.
+#[derive(Debug, Clone)]
+pub struct QemuImage {
+    name: OsString,
+    pub format: DiskFormat,
+    passphrase: Option<PassphraseId>,
+}
+
+impl QemuImage {
+    /// With a `passphrase`, `name` must come from [`PassphraseId::qemu_name`].
+    pub(crate) const fn new(
+        name: OsString,
+        format: DiskFormat,
+        passphrase: Option<PassphraseId>,
+    ) -> Self {
+        Self { name, format, passphrase }
+    }
+
+    pub(crate) fn file(path: &Path, format: DiskFormat) -> Self {
+        Self::new(path.into(), format, None)
+    }
+
+    pub(crate) fn of(disk: &dyn NativeDisk) -> Self {
+        Self::new(disk.qemu_name().into(), disk.format(), disk.passphrase())
+    }
+
+    /// Appends the disk's file name to `command`, after the option that its passphrase needs.
+    pub fn add_to<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        self.passphrase.iter().for_each(|it| it.define_in(command));
+        command.arg(&self.name)
+    }
+}
+
+/// A plain qcow2 file.
+impl<P: AsRef<Path> + ?Sized> From<&P> for QemuImage {
+    fn from(path: &P) -> Self {
+        Self::file(path.as_ref(), DiskFormat::Qcow2)
     }
 }
 

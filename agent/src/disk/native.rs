@@ -1,4 +1,4 @@
-//! Disks that are no qcow2 files. Their storage backend provides snapshots and fencing.
+//! Disks that are no plain qcow2 files. Their storage backend provides snapshots and fencing.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -9,17 +9,14 @@ use novacron_protocol::{ByteCount, ObjectId, VmId};
 
 use super::StorageResult;
 use super::link::DiskFormat;
-
-/// Directory for keys and fencing records, which must not outlast a reboot. Guests that release 0.2.0
-/// started have their records there.
-pub(crate) const RUNTIME_DIR: &str = "/run/novacron/ceph";
+use super::passphrase::PassphraseId;
 
 /// A disk in a backend's own storage. It need not exist. `Display` gives its name for users.
 ///
 /// The methods that return a result block, and fail as those of a
 /// [backend](crate::backend::StorageBackend) do.
 pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
-    /// The id of the storage pool, and the disk's name in it. A local block device has a nil id and its path.
+    /// The id of the storage pool, and the disk's name in it. A file or a local block device has a nil id and its path.
     fn identity(&self) -> (ObjectId, &str);
 
     /// Returns the format in which QEMU reads the disk. While a guest has a qcow2 disk open, only its
@@ -37,6 +34,16 @@ pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
     /// Returns the value of the libvirt secret that a [`NetworkSource`] names.
     fn secret(&self) -> StorageResult<Vec<u8>> {
         Ok(Vec::new())
+    }
+
+    /// Returns the passphrase with which QEMU encrypts the disk, if it does.
+    fn passphrase(&self) -> Option<PassphraseId> {
+        None
+    }
+
+    /// Whether QEMU or the pool encrypts the disk.
+    fn is_encrypted(&self) -> bool {
+        self.passphrase().is_some()
     }
 
     /// Returns the virtual size.
@@ -89,6 +96,8 @@ pub trait NativeDisk: fmt::Debug + fmt::Display + Send + Sync {
 /// How QEMU reaches a native disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NativeSource<'a> {
+    /// An encrypted image in a shared directory.
+    File(&'a Path),
     /// A block device of the host.
     Device(&'a Path),
     Network(NetworkSource),

@@ -252,12 +252,14 @@ impl QemuNbd {
     }
 
     fn start(disk: &DiskLocation, options: &[&str]) -> io::Result<Self> {
-        let (file, format) = disk.qemu_name();
+        let image = disk.qemu_image();
         let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let log = dir.path().join("log");
         let mut command = Command::new("qemu-nbd");
-        command.args(["--persistent", "--shared=0", "--format", format.as_str()]).args(options);
-        command.arg("--socket").arg(dir.path().join("nbd")).arg("--").arg(file);
+        command
+            .args(["--persistent", "--shared=0", "--format", image.format.as_str()])
+            .args(options);
+        image.add_to(command.arg("--socket").arg(dir.path().join("nbd")));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
         let (child, _parent) = spawn_dependent(command)
             .map_err(|error| io::Error::other(format!("cannot run qemu-nbd: {error}")))?;

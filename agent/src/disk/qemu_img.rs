@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
-use novacron_qcow2::DiskSummary;
+use novacron_qcow2::{DiskSummary, InvalidDisk};
 
 use crate::disk::link::{self, DiskFormat};
 use crate::disk::native::NativeDisk;
+use crate::disk::passphrase::PassphraseId;
 use crate::disk::progress::CopyObserver;
 use crate::disk::tracking::{BitmapEdit, DiskBitmaps, GRANULARITY_BYTES};
 use crate::disk::tuning::OVERLAY_OPTIONS;
-use crate::disk::{DiskLocation, StorageError, StorageResult, allocated_bytes};
+use crate::disk::{DiskLocation, QemuImage, StorageError, StorageResult, allocated_bytes};
 use crate::files;
 
 /// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
@@ -37,12 +38,18 @@ pub fn ensure(
     if path.try_exists().map_err(disk)? {
         return size.map_or(Ok(()), |size| grow(path, size));
     }
-    if let Some(size) = size.filter(|size| *size < image.virtual_size) {
-        let text = format!("disk size {size} is less than the image size {}", image.virtual_size);
-        return Err(StorageError::Refused(text));
-    }
-    let options = ["-o", OVERLAY_OPTIONS, "-F", format_of(image), "-b"].map(OsStr::new);
+    size.map_or(Ok(()), |size| check_fits(image, size))?;
+    let options = ["-o", OVERLAY_OPTIONS, "-F", format_of(image).as_str(), "-b"].map(OsStr::new);
     create(path, &[&options[..], &[base.as_os_str()]].concat(), size)
+}
+
+/// Fails if a disk of `size` is too small for `image`.
+pub(crate) fn check_fits(image: &ImageFile, size: ByteCount) -> StorageResult<()> {
+    if size >= image.virtual_size {
+        return Ok(());
+    }
+    let text = format!("disk size {size} is less than the image size {}", image.virtual_size);
+    Err(StorageError::Refused(text))
 }
 
 /// Copies the inactive disk `from` to `to`, with backing file `base` and without snapshots.
@@ -56,30 +63,72 @@ pub fn copy(
     observer: &dyn CopyObserver,
 ) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
-    let (from, format) = from.qemu_name();
-    command.args(["convert", "-f", format.as_str(), "-O", "qcow2"]);
+    let from = from.qemu_image();
+    command.args(["convert", "-f", from.format.as_str(), "-O", "qcow2"]);
     if let Some((image, base)) = base {
-        command.args(["-o", OVERLAY_OPTIONS, "-F", format_of(image), "-B"]).arg(base);
+        command.args(["-o", OVERLAY_OPTIONS, "-F", format_of(image).as_str(), "-B"]).arg(base);
     }
-    convert(command.arg(from).arg(to), observer)?;
+    convert(from.add_to(&mut command).arg(to), observer)?;
     files::restrict_access(to);
     Ok(())
 }
 
-/// Copies the disk `from` of `format` into the new native disk `to`, which reads as zeros.
+/// Copies the disk `from` into the new native disk `to`, which reads as zeros.
 pub(crate) fn fill(
-    from: impl AsRef<OsStr>,
-    format: &str,
+    from: &QemuImage,
     to: &dyn NativeDisk,
     observer: &dyn CopyObserver,
 ) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
     // Without a cache, every write error reaches the exit status.
     command.args(["convert", "-n", "--target-is-zero", "-W", "-t", "none"]);
-    convert(
-        command.args(["-O", to.format().as_str(), "-f", format]).arg(from).arg(to.qemu_name()),
-        observer,
-    )
+    command.args(["-O", to.format().as_str(), "-f", from.format.as_str()]);
+    convert(QemuImage::of(to).add_to(from.add_to(&mut command)), observer)
+}
+
+/// Makes the file or device `path` an empty qcow2 image of `size`. With a `passphrase`, QEMU first spends
+/// two seconds on measuring the speed of its key derivation.
+pub(crate) fn write_header(
+    path: &Path,
+    size: ByteCount,
+    passphrase: Option<PassphraseId>,
+) -> StorageResult<()> {
+    let mut command = Command::new("qemu-img");
+    command.args(["create", "-q", "-f", "qcow2"]);
+    if let Some(passphrase) = passphrase {
+        passphrase.define_in(command.args(["-o", &passphrase.creation_options()]));
+    }
+    run(command.arg(path).arg(size.round_up(ByteCount::SECTOR).0.to_string()), &|| false)
+}
+
+/// Sets the virtual size of an inactive qcow2 image.
+pub(crate) fn resize(image: QemuImage, size: ByteCount) -> StorageResult<()> {
+    let (mut command, size) = (Command::new("qemu-img"), size.round_up(ByteCount::SECTOR));
+    image.add_to(command.args(["resize", "-q", "-f", "qcow2"])).arg(size.0.to_string());
+    run(&mut command, &|| false)
+}
+
+/// What `qemu-img info` says about a qcow2 image.
+#[derive(Debug)]
+pub(crate) struct ImageDescription {
+    pub(crate) virtual_size: ByteCount,
+    pub(crate) snapshots: Vec<String>,
+}
+
+/// Describes a qcow2 image, which may be in use. Fails if its data is in another file.
+pub(crate) fn describe(image: QemuImage) -> StorageResult<ImageDescription> {
+    let info = query(&["info", "--force-share"], image)?;
+    if !info["format-specific"]["data"]["data-file"].is_null() {
+        return Err(StorageError::Refused(format!("the disk {}", InvalidDisk::ExternalData)));
+    }
+    let size =
+        info["virtual-size"].as_u64().ok_or_else(|| disk(io::ErrorKind::InvalidData.into()))?;
+    let names =
+        info["snapshots"].as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
+    Ok(ImageDescription {
+        virtual_size: ByteCount(size),
+        snapshots: names.map(str::to_owned).collect(),
+    })
 }
 
 /// Whether a guest has the disk at `path` open. An unreadable disk is assumed to be open.
@@ -120,24 +169,27 @@ pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
 }
 
 /// Creates the internal snapshot `name` in an inactive disk.
-pub(crate) fn add_snapshot(path: &Path, name: &str) -> StorageResult<()> {
-    run(Command::new("qemu-img").args(["snapshot", "-c", name]).arg(path), &|| false)
+pub(crate) fn add_snapshot(image: impl Into<QemuImage>, name: &str) -> StorageResult<()> {
+    run(image.into().add_to(Command::new("qemu-img").args(["snapshot", "-c", name])), &|| false)
 }
 
 /// Returns an inactive disk to its internal snapshot `name`. It must have no dirty bitmaps.
-pub(crate) fn apply_snapshot(path: &Path, name: &str) -> StorageResult<()> {
-    run(Command::new("qemu-img").args(["snapshot", "-a", name]).arg(path), &|| false)
+pub(crate) fn apply_snapshot(image: impl Into<QemuImage>, name: &str) -> StorageResult<()> {
+    run(image.into().add_to(Command::new("qemu-img").args(["snapshot", "-a", name])), &|| false)
 }
 
 /// Deletes the internal snapshot `name` from an inactive disk.
-pub(crate) fn remove_snapshot(path: &Path, name: &str) -> StorageResult<()> {
-    run(Command::new("qemu-img").args(["snapshot", "-d", name]).arg(path), &|| false)
+pub(crate) fn remove_snapshot(image: impl Into<QemuImage>, name: &str) -> StorageResult<()> {
+    run(image.into().add_to(Command::new("qemu-img").args(["snapshot", "-d", name])), &|| false)
 }
 
 /// Runs a `qemu-img` subcommand on a qcow2 disk and returns its JSON output.
-pub(crate) fn query(args: &[&str], path: &Path) -> StorageResult<serde_json::Value> {
+pub(crate) fn query(
+    args: &[&str],
+    image: impl Into<QemuImage>,
+) -> StorageResult<serde_json::Value> {
     let mut command = Command::new("qemu-img");
-    command.args(args).args(["-f", "qcow2", "--output", "json"]).arg(path);
+    image.into().add_to(command.args(args).args(["-f", "qcow2", "--output", "json"]));
     let is_late = default_deadline();
     serde_json::from_str(&output(&mut command, &|_| is_late())?).map_err(|error| disk(error.into()))
 }
@@ -264,7 +316,7 @@ pub fn flatten(path: &Path) -> StorageResult<()> {
 /// If `qemu-img` fails.
 pub fn set_backing_file(path: &Path, image: &ImageFile, base: &Path) -> StorageResult<()> {
     let mut command = Command::new("qemu-img");
-    command.args(["rebase", "-q", "-u", "-f", "qcow2", "-F", format_of(image), "-b"]);
+    command.args(["rebase", "-q", "-u", "-f", "qcow2", "-F", format_of(image).as_str(), "-b"]);
     run(command.arg(base).arg(path), &default_deadline())
 }
 
@@ -279,8 +331,13 @@ pub(crate) fn rebuild_refcounts(path: &Path) -> io::Result<()> {
     }
 }
 
-pub(crate) fn format_of(image: &ImageFile) -> &'static str {
-    if image.role == FileRole::RawDisk { "raw" } else { "qcow2" }
+/// Returns how QEMU's programs open the copy of `image` at `path`.
+pub(crate) fn base_image(image: &ImageFile, path: &Path) -> QemuImage {
+    QemuImage::file(path, format_of(image))
+}
+
+fn format_of(image: &ImageFile) -> DiskFormat {
+    if image.role == FileRole::RawDisk { DiskFormat::Raw } else { DiskFormat::Qcow2 }
 }
 
 /// Creates an empty disk at `path`, or grows the existing one to `size`.

@@ -272,7 +272,7 @@ fn sync(copies: &[CopyPlan]) -> StorageResult<()> {
 fn check_free_space(copies: &[CopyPlan], reserve: ByteCount) -> StorageResult<()> {
     let mut needed: BTreeMap<&Path, ByteCount> = BTreeMap::new();
     for copy in copies {
-        if let (Some(pool), Some(from)) = (copy.to.backend.dir(), copy.from.location().file()) {
+        if let (Some(pool), Some(from)) = (copy.to.backend.dir(), copy.from.location().any_file()) {
             *needed.entry(pool).or_insert(reserve) += ByteCount(qemu_img::copy_bytes(from));
         }
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use std::{io, iter, thread};
 
 use identity::LocalDirs;
-pub(crate) use identity::{PoolFault, token_key};
+pub(crate) use identity::PoolFault;
 use nfs::NfsMount;
 use novacron_protocol::storage::drive::FormatDrives;
 use novacron_protocol::storage::pool::{
@@ -112,7 +112,8 @@ impl StoragePools {
         let entry = |new: &DesiredPool| {
             let same = pools.get(&new.name).filter(|pool| {
                 let old = &pool.desired;
-                (old.id, &old.backend, &old.key) == (new.id, &new.backend, &new.key)
+                (old.id, &old.backend, &old.key, &old.passphrase)
+                    == (new.id, &new.backend, &new.key, &new.passphrase)
             });
             let backend = same.and_then(|pool| pool.backend.clone().ok());
             let backend = backend.map_or_else(|| self.open_backend(new), Ok);
@@ -124,7 +125,7 @@ impl StoragePools {
             (new.name.clone(), Arc::new(HostPool { desired: new.clone(), backend, mount, checked }))
         };
         for old in pools.values().filter(|old| desired.iter().all(|new| new.id != old.desired.id)) {
-            backend::forget(old.desired.id);
+            backend::forget(&old.desired);
             if let Some(mount) = &old.mount {
                 let all = Arc::clone(&self.pools);
                 mount.release(move |dir| all.lock().values().any(|it| it.dir() == Some(dir)));
@@ -183,8 +184,9 @@ impl StoragePools {
     /// Whether `pool` is a local directory, which encrypts single VMs, or is encrypted as a whole. Does no I/O.
     pub(crate) fn can_encrypt(&self, pool: &Name) -> bool {
         let can_encrypt = |it: Arc<HostPool>| {
-            it.desired.backend.supports(PoolFeature::Encryption)
-                && it.backend.as_ref().is_ok_and(|it| it.dir().is_some() || it.is_encrypted())
+            it.backend
+                .as_ref()
+                .is_ok_and(|it| it.is_encrypted() || (it.dir().is_some() && !it.is_shared()))
         };
         self.get(pool).map_or(true, can_encrypt)
     }

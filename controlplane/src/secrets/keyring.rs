@@ -19,7 +19,7 @@ use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
 use novacron_protocol::power::BmcPassword;
 use novacron_protocol::scheduling::cloud::{CloudCredentials, DesiredCloud};
-use novacron_protocol::storage::pool::{DesiredPool, PoolSecret};
+use novacron_protocol::storage::pool::{DesiredPassphrase, DesiredPool, PoolSecret};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::site::SitePeer;
@@ -180,21 +180,38 @@ impl Keyring {
         Ok(())
     }
 
-    /// Decrypts the key of a storage pool for a host.
+    /// Decrypts the key and passphrase of a storage pool for a host.
     pub(crate) fn open_pool(&self, pool: &mut DesiredPool) -> Result<(), KeyringError> {
+        let open = |sealed: &Sealed| {
+            into_text(self.open_cached(SealPurpose::Pool, sealed)?).map(PoolSecret)
+        };
         if let Some(sealed) = pool.sealed.take() {
-            pool.key = Some(PoolSecret(into_text(self.open_cached(SealPurpose::Pool, &sealed)?)?));
+            pool.key = Some(open(&sealed)?);
+        }
+        if let Some(DesiredPassphrase::Sealed(sealed)) = &pool.passphrase {
+            pool.passphrase = Some(DesiredPassphrase::Plain(open(sealed)?));
         }
         Ok(())
     }
 
-    /// Encrypts the key of a pool that a host reported. Discards any ciphertext from the host.
-    pub(crate) async fn seal_pool(&self, pool: &mut DesiredPool) -> Result<(), KeyringError> {
+    /// Encrypts the key and passphrase of a pool that a host reported. No ciphertext from the host is kept,
+    /// so a pool whose passphrase the host lacks becomes `None`.
+    pub(crate) async fn seal_pool(
+        &self,
+        mut pool: DesiredPool,
+    ) -> Result<Option<DesiredPool>, KeyringError> {
         pool.sealed = match pool.key.take() {
             Some(key) => Some(self.seal(SealPurpose::Pool, key.0.as_bytes()).await?),
             None => None,
         };
-        Ok(())
+        pool.passphrase = match pool.passphrase.take() {
+            Some(DesiredPassphrase::Plain(text)) => Some(DesiredPassphrase::Sealed(
+                self.seal(SealPurpose::Pool, text.0.as_bytes()).await?,
+            )),
+            Some(DesiredPassphrase::Sealed(_)) => return Ok(None),
+            None => None,
+        };
+        Ok(Some(pool))
     }
 
     /// Gives a host its keys and credentials for a repository, without waiting.

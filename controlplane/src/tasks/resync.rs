@@ -159,9 +159,9 @@ impl HostResyncer {
             self.propose(HostCommand::Adopt { host, inventory: Box::new(inventory), site }.into())
                 .await?;
         }
-        let mut held = std::mem::take(&mut desired.pools);
-        for pool in &mut held {
-            self.keyring.seal_pool(pool).await?;
+        let mut held = Vec::new();
+        for pool in std::mem::take(&mut desired.pools) {
+            held.extend(self.keyring.seal_pool(pool).await?);
         }
         if !held.is_empty() {
             self.propose(HostCommand::ResyncPools { host, held }.into()).await?;

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +81,8 @@ const ISCSI_PORT: u16 = 3260;
 const NVME_PORT: u16 = 4420;
 /// The limit on the name of an iSCSI target or an NVMe subsystem, in both specifications.
 const TARGET_LEN_MAX: usize = 223;
+/// Hosts derive keys from a passphrase without a delay, so it must be too long to guess.
+const PASSPHRASE_LEN: RangeInclusive<usize> = 32..=128;
 /// The signs that a CHAP password may have. In open-iscsi's files, `#` begins a comment.
 const CHAP_SIGNS: &str = r#"!"$%&'()*+,-./:;<=>?@[\]^_`{|}~"#;
 
@@ -92,8 +95,6 @@ pub enum PoolFeature {
     Replicas,
     #[strum(to_string = "Synchronous replicas")]
     SyncReplicas,
-    #[strum(to_string = "Encryption")]
-    Encryption,
     #[strum(to_string = "Snapshots include the memory")]
     MemorySnapshots,
     #[strum(to_string = "A VM with snapshots can migrate")]
@@ -122,7 +123,7 @@ impl PoolBackend {
             | Self::NvmeTcp { .. }
             | Self::SharedDevice { .. } => matches!(feature, F::Sharing | F::MigratingSnapshots),
             Self::LvmThin { .. } | Self::Zfs { .. } => {
-                matches!(feature, F::SyncReplicas | F::InstantClones | F::Encryption)
+                matches!(feature, F::SyncReplicas | F::InstantClones)
             }
         }
     }
@@ -203,7 +204,7 @@ impl fmt::Display for PoolBackend {
     }
 }
 
-/// See [`PoolSettings::key`]. `Debug` does not show it.
+/// See [`PoolSettings::key`] and [`PoolSettings::passphrase`]. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
 #[debug("PoolSecret(..)")]
@@ -270,6 +271,11 @@ pub struct PoolSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub key: Option<PoolSecret>,
+    /// Has the hosts encrypt a new shared pool with this random text, such as from `openssl rand -base64 32`.
+    /// It cannot change once the pool is in use. It reads as `<redacted>`; that value or none keeps it in an update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub passphrase: Option<PoolSecret>,
 }
 
 impl PoolSettings {
@@ -284,6 +290,7 @@ impl PoolSettings {
             cache: DiskCache::Auto,
             nfs: None,
             key: None,
+            passphrase: None,
         }
     }
 
@@ -393,6 +400,19 @@ impl PoolSettings {
                     _ => "must be base64, as `ceph auth get-key` prints it",
                 },
             ),
+            (
+                self.passphrase.is_none() || self.backend.is_shared(),
+                "passphrase",
+                "applies only to shared pools",
+            ),
+            (
+                self.passphrase.as_ref().is_none_or(|PoolSecret(text)| {
+                    PASSPHRASE_LEN.contains(&text.len())
+                        && text.bytes().all(|it| it.is_ascii_graphic())
+                }),
+                "passphrase",
+                "must have 32 to 128 random ASCII characters without spaces, such as from `openssl rand -base64 32`",
+            ),
             (self.host_labels.to_string().len() <= 256, "host_labels", "must be at most 256 bytes"),
             (
                 self.overcommit_percent.is_none() || self.backend.is_shared(),
@@ -463,6 +483,17 @@ pub struct DesiredPool {
     pub cache: DiskCache,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nfs: Option<NfsExport>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passphrase: Option<DesiredPassphrase>,
+}
+
+/// The [`PoolSettings::passphrase`] in a desired state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DesiredPassphrase {
+    /// As the cluster stores it. It stays so if a member cannot decrypt it, so that no host takes the pool for a plain one.
+    Sealed(Sealed),
+    Plain(PoolSecret),
 }
 
 impl DesiredPool {
@@ -482,6 +513,7 @@ impl DesiredPool {
             removals,
             cache: DiskCache::Auto,
             nfs: None,
+            passphrase: None,
         }
     }
 }
@@ -692,6 +724,7 @@ mod tests {
         let pool = DesiredPool {
             host_labels: Labels::from_pairs(labels.iter().map(String::as_str)).unwrap(),
             key: Some(PoolSecret("x".repeat(128))),
+            passphrase: Some(DesiredPassphrase::Plain(PoolSecret("x".repeat(128)))),
             token: Some(ObjectId::from_uuid(id)),
             ..DesiredPool::new(ObjectId::from_uuid(id), name.clone(), rbd(&"x".repeat(64)))
         };

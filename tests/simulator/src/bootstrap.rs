@@ -128,7 +128,7 @@ pub fn pool() -> Manifest<StoragePoolSpec> {
     let settings = PoolSettings::new(PoolBackend::SharedDirectory { path: "/shared".to_owned() });
     let name = "shared".parse().expect("the name is valid");
     let id = ObjectId::from_uuid(Uuid::from_u128(1));
-    Manifest::new(id, name, StoragePoolSpec { settings, key: None })
+    Manifest::new(id, name, StoragePoolSpec::new(settings))
 }
 
 /// What every host reports about the shared pool.

@@ -48,7 +48,7 @@ impl Ceph {
         Ok(ceph)
     }
 
-    /// Creates the storage pool `name` on this cluster.
+    /// Creates a storage pool on this cluster. `name` may be followed by options of `pool create`.
     ///
     /// # Errors
     /// If the lab's hosts cannot use it.

@@ -1,5 +1,6 @@
 //! Operations on one RBD image; see rbd(8).
 
+mod encrypted;
 mod fencing;
 
 use std::sync::Arc;

@@ -15,8 +15,7 @@ use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use super::command::{CephCommand, local};
-use crate::disk::native::RUNTIME_DIR;
-use crate::disk::{StorageError, StorageResult};
+use crate::disk::{RUNTIME_DIR, StorageError, StorageResult};
 use crate::files::{self, Fsync};
 
 /// Client options; timeouts are in seconds. Without timeouts, a request waits forever if an OSD is

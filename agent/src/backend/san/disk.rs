@@ -8,24 +8,18 @@ use std::process::Command;
 use std::sync::Arc;
 
 use novacron_protocol::{ByteCount, ObjectId, VmId};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::client::SanPool;
 use super::request::{self, AttachedDisk, DRAFTS, SanAction};
 use crate::backend::{PoolKey, helper};
 use crate::disk::link::DiskFormat;
 use crate::disk::native::{FenceStep, NativeDisk, NativeSource};
-use crate::disk::{StorageError, StorageResult, qemu_img};
+use crate::disk::passphrase::{LUKS_HEADER, PassphraseId};
+use crate::disk::{QemuImage, StorageError, StorageResult, qemu_img};
 
 /// The least growth of a volume that has filled up all the same, which fragmentation can cause.
 const GROWTH_MIN: ByteCount = ByteCount::mib(64);
-
-/// Returns the size of the volume for a disk of `size` with that many `snapshots`. With 64 KiB clusters,
-/// the tables take less than 1/6,000 of the data; see QEMU's `docs/interop/qcow2`.
-pub(super) fn capacity_for(size: ByteCount, snapshots: usize) -> ByteCount {
-    let each = size.0.saturating_add(size.0 / 4096 + ByteCount::mib(1).0);
-    ByteCount(each.saturating_mul(snapshots as u64 + 1))
-}
 
 /// A disk, which need not exist. It is displayed as the path of its device.
 #[derive(Debug, derive_more::Display)]
@@ -34,16 +28,25 @@ pub(super) struct SanDisk {
     pool: Arc<SanPool>,
     key: PoolKey,
     path: String,
+    passphrase: Option<PassphraseId>,
 }
 
 impl SanDisk {
-    pub(super) fn new(pool: &Arc<SanPool>, key: PoolKey) -> Self {
-        Self { path: request::link(pool.id, &key), pool: Arc::clone(pool), key }
+    pub(super) fn new(pool: &Arc<SanPool>, key: PoolKey, passphrase: Option<PassphraseId>) -> Self {
+        Self { path: request::link(pool.id, &key), pool: Arc::clone(pool), key, passphrase }
+    }
+
+    /// Returns the size of the volume for a disk of `size` with that many `snapshots`. With 64 KiB clusters,
+    /// the tables take less than 1/6,000 of the data; see QEMU's `docs/interop/qcow2`.
+    pub(super) fn capacity_for(&self, size: ByteCount, snapshots: usize) -> ByteCount {
+        let each = size.0.saturating_add(size.0 / 4096 + ByteCount::mib(1).0);
+        let header = self.passphrase.map_or(0, |_| LUKS_HEADER.0);
+        ByteCount(each.saturating_mul(snapshots as u64 + 1).saturating_add(header))
     }
 
     /// Makes a draft an empty disk of `size`.
     pub(super) fn write_header(&self, size: ByteCount) -> StorageResult<()> {
-        self.qemu_img(&["create", "-q", "-f", "qcow2"], Some(size))
+        qemu_img::write_header(self.path(), size, self.passphrase)
     }
 
     /// Grows the disk to at least `size`. If it `may_be_open` here and is, only its volume grows.
@@ -53,12 +56,12 @@ impl SanDisk {
         }
         let is_open =
             self.pool.call::<AttachedDisk>(SanAction::AttachAlone(self.key.clone()))?.is_open;
-        self.extend(capacity_for(size, self.snapshots()?.len()))?;
+        self.extend(self.capacity_for(size, self.snapshots()?.len()))?;
         if is_open && may_be_open {
             return Ok(());
         }
         self.attach_closed()?;
-        self.qemu_img(&["resize", "-q", "-f", "qcow2"], Some(size))
+        qemu_img::resize(self.attached(), size)
     }
 
     fn attach(&self) -> StorageResult<AttachedDisk> {
@@ -77,13 +80,14 @@ impl SanDisk {
         self.pool.call(SanAction::Extend(self.key.clone(), capacity))
     }
 
-    fn qemu_img(&self, args: &[&str], size: Option<ByteCount>) -> StorageResult<()> {
-        let (mut command, size) =
-            (Command::new("qemu-img"), size.map(|it| it.round_up(ByteCount::SECTOR)));
-        qemu_img::run(
-            command.args(args).arg(&self.path).args(size.map(|it| it.0.to_string())),
-            &|| false,
-        )
+    /// Returns the image for QEMU's programs. The caller has attached the disk.
+    fn attached(&self) -> QemuImage {
+        QemuImage::new(self.name_for_qemu().into(), DiskFormat::Qcow2, self.passphrase)
+    }
+
+    fn name_for_qemu(&self) -> String {
+        let device = json!({ "driver": "host_device", "filename": self.path });
+        self.passphrase.map_or_else(|| self.path.clone(), |it| it.qemu_name(&device))
     }
 
     fn path(&self) -> &Path {
@@ -106,7 +110,11 @@ impl NativeDisk for SanDisk {
             // A device from an earlier attachment may lead to content that has been replaced since.
             return format!("{self} ({error})");
         }
-        self.path.clone()
+        self.name_for_qemu()
+    }
+
+    fn passphrase(&self) -> Option<PassphraseId> {
+        self.passphrase
     }
 
     fn source(&self) -> NativeSource<'_> {
@@ -127,13 +135,11 @@ impl NativeDisk for SanDisk {
             return Ok(Vec::new());
         }
         self.attach()?;
-        let info = qemu_img::query(&["info", "--force-share"], self.path())?;
-        let all = info["snapshots"].as_array().into_iter().flatten();
-        Ok(all.filter_map(|it| it["name"].as_str()).map(str::to_owned).collect())
+        Ok(qemu_img::describe(self.attached())?.snapshots)
     }
 
     fn reserve_snapshot(&self) -> StorageResult<()> {
-        self.extend(capacity_for(self.size()?, self.snapshots()?.len() + 1))
+        self.extend(self.capacity_for(self.size()?, self.snapshots()?.len() + 1))
     }
 
     fn make_room(&self) -> StorageResult<()> {
@@ -141,7 +147,13 @@ impl NativeDisk for SanDisk {
         let growth = GROWTH_MIN.max(ByteCount(capacity.0 / 10));
         // An image that is in use seems to have errors, so the exit status says nothing.
         let mut check = Command::new("qemu-img");
-        check.args(["check", "--force-share", "-f", "qcow2", "--output=json", &self.path]);
+        self.attached().add_to(check.args([
+            "check",
+            "--force-share",
+            "-f",
+            "qcow2",
+            "--output=json",
+        ]));
         let report =
             helper::output("qemu-utils", &mut check).map(|it| it.stdout).unwrap_or_default();
         let end = serde_json::from_slice::<Value>(&report)
@@ -157,12 +169,12 @@ impl NativeDisk for SanDisk {
     fn add_snapshot(&self, name: &str) -> StorageResult<()> {
         self.attach_closed()?;
         self.reserve_snapshot()?;
-        qemu_img::add_snapshot(self.path(), name)
+        qemu_img::add_snapshot(self.attached(), name)
     }
 
     fn revert(&self, name: &str) -> StorageResult<()> {
         self.attach_closed()?;
-        qemu_img::apply_snapshot(self.path(), name)
+        qemu_img::apply_snapshot(self.attached(), name)
     }
 
     fn remove_snapshot(&self, name: &str) -> StorageResult<()> {
@@ -170,7 +182,7 @@ impl NativeDisk for SanDisk {
             return Ok(());
         }
         self.attach_closed()?;
-        qemu_img::remove_snapshot(self.path(), name)
+        qemu_img::remove_snapshot(self.attached(), name)
     }
 
     fn fence(&self, step: FenceStep, vm: VmId, epoch: u64, disks: &[&str]) -> StorageResult<()> {

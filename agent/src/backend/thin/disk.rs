@@ -64,6 +64,10 @@ impl NativeDisk for ThinDisk {
         NativeSource::Device(self.path())
     }
 
+    fn is_encrypted(&self) -> bool {
+        self.pool.cached_listing().is_some_and(|it| it.is_encrypted)
+    }
+
     fn size(&self) -> StorageResult<ByteCount> {
         Ok(self.pool.find(&*self.pool.listing()?, &self.name)?.size)
     }

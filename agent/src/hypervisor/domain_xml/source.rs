@@ -7,13 +7,14 @@ use roxmltree::{Document, Node};
 use crate::backend;
 use crate::disk::DiskLocation;
 use crate::disk::native::{NativeDisk, NativeSource, NetworkSource};
+use crate::disk::passphrase::PassphraseId;
 use crate::hypervisor::DomainDisk;
 use crate::hypervisor::xml::{XmlWriter, element};
 
 /// Returns the `type` attribute of the `disk` element.
 pub(crate) fn disk_type(location: &DiskLocation) -> &'static str {
     match location.native().map(NativeDisk::source) {
-        None => "file",
+        None | Some(NativeSource::File(_)) => "file",
         Some(NativeSource::Device(_)) => "block",
         Some(NativeSource::Network(_)) => "network",
     }
@@ -22,18 +23,34 @@ pub(crate) fn disk_type(location: &DiskLocation) -> &'static str {
 /// Writes the element. libvirt must not change the owner of a shared file.
 pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, disk: &DomainDisk) {
     let DomainDisk { location, is_shared, .. } = disk;
-    if let Some(device) = location.device() {
-        return xml.empty("source", &[("dev", &device.to_string_lossy())]);
-    }
-    let Some(NativeSource::Network(source)) = location.native().map(NativeDisk::source) else {
-        let file = location.to_string();
-        if !is_shared {
-            return xml.empty("source", &[("file", &file)]);
+    let (name, passphrase) =
+        (location.to_string(), location.native().and_then(NativeDisk::passphrase));
+    match location.native().map(NativeDisk::source) {
+        None if !is_shared => return xml.empty("source", &[("file", &name)]),
+        None | Some(NativeSource::File(_)) => {
+            xml.open("source", &[("file", &name)]);
+            xml.empty("seclabel", &[("model", "dac"), ("relabel", "no")]);
         }
-        xml.open("source", &[("file", &file)]);
-        xml.empty("seclabel", &[("model", "dac"), ("relabel", "no")]);
-        return xml.close("source");
-    };
+        Some(NativeSource::Device(device)) if passphrase.is_none() => {
+            return xml.empty("source", &[("dev", &device.to_string_lossy())]);
+        }
+        Some(NativeSource::Device(device)) => {
+            xml.open("source", &[("dev", &device.to_string_lossy())]);
+        }
+        Some(NativeSource::Network(source)) => open_network(xml, &source),
+    }
+    if let Some(passphrase) = passphrase {
+        xml.open("encryption", &[("format", "luks")]);
+        xml.empty("secret", &[("type", "passphrase"), ("uuid", &passphrase.to_string())]);
+        xml.close("encryption");
+        xml.close("source");
+        // libvirt would otherwise follow the header, which the storage can change, to a file of the host.
+        return xml.empty("backingStore", &[]);
+    }
+    xml.close("source");
+}
+
+fn open_network(xml: &mut XmlWriter, source: &NetworkSource) {
     xml.open("source", &[("protocol", &source.protocol), ("name", &source.name)]);
     for address in &source.hosts {
         let split = address.rsplit_once(':').filter(|_| !address.ends_with(']'));
@@ -45,22 +62,25 @@ pub(in crate::hypervisor) fn render(xml: &mut XmlWriter, disk: &DomainDisk) {
     xml.open("auth", &[("username", &source.user)]);
     xml.empty("secret", &[("type", &source.secret_type), ("uuid", &source.secret.to_string())]);
     xml.close("auth");
-    xml.close("source");
 }
 
 /// Returns the source of a `disk` or `mirror` element. A network disk lacks its hosts, so it can
 /// be compared and operated on, but not rendered.
 pub(crate) fn of_node(disk: Node<'_, '_>) -> Option<DiskLocation> {
     let source = element(disk, "source")?;
+    let encryption = element(source, "encryption").or_else(|| element(disk, "encryption"));
+    let passphrase =
+        encryption.and_then(|it| element(it, "secret")?.attribute("uuid")?.parse().ok());
+    let locate = |source| backend::locate(&source, passphrase.map(PassphraseId));
     if let Some(device) = source.attribute("dev") {
-        return backend::locate(&NativeSource::Device(Path::new(device)));
+        return locate(NativeSource::Device(Path::new(device)));
     }
     let Some(protocol) = source.attribute("protocol") else {
-        return source.attribute("file").map(|file| DiskLocation::File(file.into()));
+        return locate(NativeSource::File(Path::new(source.attribute("file")?)));
     };
     let auth = element(source, "auth").or_else(|| element(disk, "auth"))?;
     let secret = element(auth, "secret")?;
-    backend::locate(&NativeSource::Network(NetworkSource {
+    locate(NativeSource::Network(NetworkSource {
         protocol: protocol.to_owned(),
         name: source.attribute("name")?.to_owned(),
         hosts: Vec::new(),
@@ -89,8 +109,24 @@ mod tests {
     use crate::hypervisor::domain_xml::{self, DomainType};
     use crate::hypervisor::testing::domain_spec;
 
+    /// Defines a domain with the disk `location`, checks that it is read back, and returns its XML.
+    fn define(location: &DiskLocation) -> String {
+        let mut spec = domain_spec(77);
+        spec.disks = vec![DomainDisk::writable(location.clone())];
+        let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
+        let xml = domain_xml::render(&spec, DomainType::Test);
+        let domain =
+            libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
+        let xml = domain.xml_desc(0).unwrap();
+        domain.undefine().unwrap();
+        let found = Document::parse(&xml).unwrap().descendants().find_map(of_node).unwrap();
+        let passphrase = |it: &DiskLocation| it.native().and_then(NativeDisk::passphrase);
+        assert_eq!((&found, passphrase(&found)), (location, passphrase(location)));
+        xml
+    }
+
     #[test]
-    fn rbd_source_is_valid_and_read_back_from_libvirt() {
+    fn native_sources_are_valid_and_read_back_from_libvirt() {
         let source = NetworkSource {
             protocol: "rbd".to_owned(),
             name: "vms/disk".to_owned(),
@@ -99,18 +135,21 @@ mod tests {
             secret_type: "ceph".to_owned(),
             secret: "0191e7a0-0000-7000-8000-000000000009".parse().unwrap(),
         };
-        let (location, mut spec) =
-            (backend::locate(&NativeSource::Network(source)).unwrap(), domain_spec(77));
-        spec.disks = vec![DomainDisk::writable(location.clone())];
-        let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
-        let xml = domain_xml::render(&spec, DomainType::Test);
-        let domain =
-            libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
-        let xml = domain.xml_desc(0).unwrap();
-        domain.undefine().unwrap();
+        let (pool, network) = (source.secret, NativeSource::Network(source));
+        let xml = define(&backend::locate(&network, None).unwrap());
         for part in ["type='raw'", "name='fd00::1'/>", "name='fd00::2' port='3300'/>"] {
             assert!(xml.contains(part), "{part} is not in {xml}");
         }
-        assert_eq!(Document::parse(&xml).unwrap().descendants().find_map(of_node), Some(location));
+        let (file, device) =
+            ("/nas/vm/disk.qcow2", format!("/dev/novacron/san/{pool}/vm/disk.qcow2"));
+        for source in
+            [network, NativeSource::File(Path::new(file)), NativeSource::Device(Path::new(&device))]
+        {
+            let xml = define(&backend::locate(&source, Some(PassphraseId(pool))).unwrap());
+            assert!(
+                xml.contains("type='qcow2'") && xml.contains("<encryption format='luks'"),
+                "{xml}"
+            );
+        }
     }
 }

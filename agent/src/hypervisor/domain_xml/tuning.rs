@@ -83,7 +83,7 @@ pub(super) fn render_disk_driver(
     }
     // There is no I/O thread. With one, QEMU 7.2 aborted, and guests' disks hung under QEMU 10.0.2.
     let mut attributes = common.to_vec();
-    let path = disk.location.file().or(disk.location.device());
+    let path = disk.location.any_file().or(disk.location.device());
     attributes.extend(path.map(|_| ("io", aio_mode(disk.cache))));
     xml.open("driver", &attributes);
     if disk.format == DiskFormat::Qcow2 {

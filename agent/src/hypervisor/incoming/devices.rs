@@ -118,6 +118,7 @@ impl IncomingDomain {
                 path.file_name().and_then(|it| it.to_str()) == file_name(node)
             }
             DiskLocation::Native(disk) => match disk.source() {
+                NativeSource::File(path) => source("file").map(Path::new) == Some(path),
                 NativeSource::Device(path) => source("dev").map(Path::new) == Some(path),
                 NativeSource::Network(own) => source("name") == Some(own.name.as_str()),
             },

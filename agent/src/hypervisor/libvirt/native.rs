@@ -1,4 +1,4 @@
-//! Gives QEMU access to [native disks](NativeDisk) on a network: libvirt secrets, and the steps of fencing.
+//! Gives QEMU access to [native disks](NativeDisk) in shared pools: libvirt secrets, and the steps of fencing.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,8 +10,8 @@ use virt::sys;
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::{CallError, CallResult, ownership};
-use crate::disk::DiskLocation;
-use crate::disk::native::{self, FenceStep, NativeDisk, NativeSource, NetworkSource, RUNTIME_DIR};
+use crate::disk::native::{self, FenceStep, NativeDisk, NativeSource, NetworkSource};
+use crate::disk::{DiskLocation, RUNTIME_DIR};
 use crate::files::{self, Fsync};
 use crate::hypervisor::domain_xml::source;
 
@@ -60,6 +60,13 @@ impl Connection {
     /// Gives libvirt the keys for `disks`. It keeps them only in memory, and never reveals them.
     fn define_secrets(&self, disks: &[DiskLocation]) -> CallResult<()> {
         for disk in natives(disks) {
+            if let Some(id) = disk.passphrase() {
+                let xml = format!(
+                    "<secret ephemeral='yes' private='yes'><uuid>{id}</uuid>\
+                     <usage type='volume'><volume>novacron-{id}</volume></usage></secret>"
+                );
+                self.define_secret(&xml, &id.read()?)?;
+            }
             let NativeSource::Network(NetworkSource { secret, secret_type, .. }) = disk.source()
             else {
                 continue;

@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 
 use roxmltree::Document;
@@ -47,6 +47,10 @@ fn set_owner(file: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     }
     // The base image comes first, so that an interrupted change is repeated.
     let info = qemu_img::query(&["info", "--force-share"], file).map_err(io::Error::other)?;
-    let mut chain = info["full-backing-filename"].as_str().map(Path::new).into_iter().chain([file]);
-    chain.try_for_each(|path| chown(path, Some(user), Some(group)))
+    // The pool's copy of an image lies beside the disk. The header must not give away any other file.
+    let base = info["full-backing-filename"]
+        .as_str()
+        .map(Path::new)
+        .filter(|it| it.parent() == file.parent());
+    base.into_iter().chain([file]).try_for_each(|path| lchown(path, Some(user), Some(group)))
 }

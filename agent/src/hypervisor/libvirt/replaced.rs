@@ -38,8 +38,10 @@ pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
     let found: Vec<AttachedDisk<'_>> = found.filter_map(AttachedDisk::read).collect();
     let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
     let known = spec.locations();
-    for disk in own().filter(|disk| found.iter().all(|it| Some(it.file) != disk.location.file())) {
-        let is_known = |file: &Path| known.iter().any(|other| other.file() == Some(file));
+    for disk in
+        own().filter(|disk| found.iter().all(|it| Some(it.file) != disk.location.any_file()))
+    {
+        let is_known = |file: &Path| known.iter().any(|other| other.any_file() == Some(file));
         // Ignore disks in the XML whose files no longer exist. Such an entry is left over from a
         // detached disk, and could wrongly match a new disk of the same name.
         let is_there = |file: &Path| file.try_exists().unwrap_or(true);

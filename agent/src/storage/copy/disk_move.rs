@@ -89,7 +89,7 @@ impl MoveTask<'_> {
             return Ok(commit()?);
         }
         // Only between files does QEMU know what the copy can leave to the base image.
-        let overlay = source.file().filter(|_| base.is_some() && to.backend.dir().is_some());
+        let overlay = source.file().filter(|_| base.is_some() && to.location().file().is_some());
         let is_thin = overlay.map_or(Ok(false), qemu_img::has_backing_file).map_err(disk)?;
         let (is_shared, base) = (to.backend.is_shared(), base.filter(|_| is_thin));
         let copy = DiskCopy { from: source, to: to.location(), is_shared, base };

@@ -89,7 +89,7 @@ impl DiskCopier {
         check_free_space(&copies, FREE_MIN)?;
         // The amount of data in a native disk is not known in advance.
         let dir = self.vms.dirs().default_dir();
-        let has_native = copies.iter().any(|copy| copy.from.backend.dir().is_none());
+        let has_native = copies.iter().any(|copy| copy.from.location().file().is_none());
         let is_full = || has_native && free_in(dir).is_ok_and(|free| free < FREE_MIN.0);
         let was_full = Cell::new(false);
         let should_stop = || {

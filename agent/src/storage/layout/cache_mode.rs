@@ -10,10 +10,10 @@ use rustix::fs::{Mode, OFlags};
 
 use super::VmFiles;
 use super::metadata::POOLS;
+use crate::backend::PoolKey;
 use crate::disk::StorageResult;
 use crate::encryption;
 use crate::storage::images::ImageStore;
-use crate::storage::pools::token_key;
 
 impl VmFiles {
     /// Returns the mode for a disk of `vm` in `pool` whose spec says `wanted`.
@@ -39,20 +39,21 @@ impl VmFiles {
             return Ok(set);
         }
         // The kernel encrypts in the page cache, and would block QEMU's native I/O to do so.
-        let has_encrypted_file = encryption::applies_to(vm.id) && !self.dirs.is_thin(pool);
+        let has_encrypted_file =
+            encryption::applies_to(vm.id) && !self.dirs.is_thin(pool) && !self.dirs.is_shared(pool);
         if vm.hardware_version() < HardwareVersion::V2 || has_encrypted_file {
             return Ok(DiskCache::Writeback);
         }
         // The disk may not exist yet, so test another file on its file system.
         let neighbour = match pool {
-            Some(_) => self.backend_of(vm.id, pool)?.locate(&token_key()),
+            Some(_) => self.backend_of(vm.id, pool)?.locate(&PoolKey::token()),
             None => self.of(vm.id).join(POOLS).into(),
         };
         if neighbour.device().is_some() {
             return Ok(DiskCache::None);
         }
         // QEMU opens a backing image in the mode of its overlay.
-        let is_direct = neighbour.file().is_some_and(allows_direct_io)
+        let is_direct = neighbour.any_file().is_some_and(allows_direct_io)
             && vm.boot_disk().is_none_or(|image| allows_direct_io(&images.path(image.digest)));
         Ok(if is_direct { DiskCache::None } else { DiskCache::Writeback })
     }

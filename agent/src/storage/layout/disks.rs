@@ -28,7 +28,8 @@ impl CopyPlan {
     /// Plans a copy of a disk of `vm`. QEMU does not know the parent of a native disk, so it is
     /// copied in full.
     pub(super) fn new(vm: &DesiredVm, images: &ImageStore, from: PoolDisk, to: PoolDisk) -> Self {
-        let image = vm.boot_disk().filter(|_| from.name.is_none() && from.backend.dir().is_some());
+        let image =
+            vm.boot_disk().filter(|_| from.name.is_none() && from.location().file().is_some());
         Self { from, to, base: image.map(|image| (image.clone(), images.path(image.digest))) }
     }
 

@@ -113,7 +113,7 @@ impl LocalDirs {
         let message = format!(
             "another host uses {}. Use it as a shared pool, or, if that host is gone, delete {}",
             dir.display(),
-            backend.locate(&token_key())
+            backend.locate(&PoolKey::token())
         );
         Err(PoolFault { health: PoolHealth::Mismatched, message })
     }
@@ -168,12 +168,8 @@ pub(super) fn verify_shared(
     }
 }
 
-pub(crate) fn token_key() -> PoolKey {
-    PoolKey::new("pool", "token")
-}
-
 fn read_token(backend: &dyn StorageBackend) -> Result<Option<ObjectId>, PoolFault> {
-    let bytes = backend.read_record(&token_key())?;
+    let bytes = backend.read_record(&PoolKey::token())?;
     // See findings/ganesha-read-plus.sh. Disks would read as zeros too.
     if bytes.as_ref().is_some_and(|bytes| !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0))
     {
@@ -186,7 +182,7 @@ fn read_token(backend: &dyn StorageBackend) -> Result<Option<ObjectId>, PoolFaul
 }
 
 fn write_token(backend: &dyn StorageBackend, token: ObjectId) -> Result<ObjectId, PoolFault> {
-    backend.write_record(&token_key(), Some(token.to_string().as_bytes()))?;
+    backend.write_record(&PoolKey::token(), Some(token.to_string().as_bytes()))?;
     Ok(token)
 }
 

@@ -1,7 +1,7 @@
 //! `novacron pool`: manages storage pools.
 
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -35,6 +35,7 @@ pub(crate) enum PoolCommand {
   novacron pool create local --lvm-thin novacron/data
   novacron pool create tank --zfs tank/vms
   novacron pool create nas --nfs nas.example.com:/vms
+  novacron pool create vault --nfs nas.example.com:/vault --site office --passphrase-file vault.passphrase
   novacron pool create cephfs --shared /mnt/cephfs/vms
   novacron pool create ceph --rbd vms --monitor 10.0.0.5 --user novacron --key-file ceph.key
   novacron pool create san --iscsi iqn.2001-04.com.example:vms/1 --portal 10.0.1.5 --portal 10.0.2.5
@@ -176,6 +177,9 @@ struct SettingsArgs {
     /// Read the Ceph user's key, the CHAP password or the NVMe host key from this file
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// Encrypt a new shared pool with the random passphrase in this file, of which you should keep a copy
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
     /// Put the pool only on hosts with this label (repeatable)
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
@@ -214,12 +218,8 @@ impl SettingsArgs {
             (PoolBackend::Iscsi { user, .. }, new) => *user = new,
             _ => return Err(CliError::new("--user applies only to Ceph and iSCSI pools")),
         }
-        if let Some(path) = self.key_file {
-            let text = fs::read_to_string(&path).map_err(|error| {
-                CliError::new(format!("cannot read {}: {error}", path.display()))
-            })?;
-            spec.key = Some(PoolSecret(text.trim().to_owned()));
-        }
+        spec.key = self.key_file.as_deref().map(read_secret).transpose()?;
+        spec.passphrase = self.passphrase_file.as_deref().map(read_secret).transpose()?;
         let host_labels = with_site(&self.host_labels, self.site.as_ref());
         if !host_labels.is_empty() {
             spec.host_labels = Labels::from_pairs(host_labels.iter().map(String::as_str))
@@ -232,6 +232,12 @@ impl SettingsArgs {
         spec.overcommit_percent = self.overcommit.or(spec.overcommit_percent);
         Ok(spec)
     }
+}
+
+fn read_secret(path: &Path) -> CliResult<PoolSecret> {
+    let text = fs::read_to_string(path)
+        .map_err(|error| CliError::new(format!("cannot read {}: {error}", path.display())))?;
+    Ok(PoolSecret(text.trim().to_owned()))
 }
 
 pub(crate) fn run(invocation: &Invocation, command: PoolCommand) -> CliResult {
@@ -427,7 +433,9 @@ fn show(invocation: &Invocation, pool: &StoragePoolView) -> String {
         .push("cache", Cell::new(<&str>::from(spec.cache)))
         .push("allocated", Cell::new(pool.allocated))
         .push("capacity", Cell::new(pool.capacity));
-    if pool.hosts_encrypting > 0 {
+    if spec.passphrase.is_some() {
+        fields.push("encryption", Cell::new("on"));
+    } else if pool.hosts_encrypting > 0 {
         let text = format!("available on {} of {} hosts", pool.hosts_encrypting, pool.hosts);
         fields.push("encryption", Cell::new(text));
     }

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use novacron_protocol::identity::project::unless_default;
+use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::storage::pool::{
-    DesiredPool, DiskRemoval, PoolBackend, PoolHealth, PoolSettings,
+    DesiredPassphrase, DesiredPool, DiskRemoval, PoolBackend, PoolHealth, PoolSettings,
 };
 use novacron_protocol::vm::{DataDisk, DiskRetention, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, HostId, Name, ObjectId, VmId};
@@ -39,6 +40,12 @@ impl Lifecycle for StoragePoolSpec {
             let message = format!("cannot change the location of {old}; create another pool");
             return Err(Rejection::invalid("backend", message));
         }
+        if old.status.token.is_some() && old.spec.passphrase != new.spec.passphrase {
+            let message = format!(
+                "cannot change the encryption of {old}; create another pool, and move the disks there"
+            );
+            return Err(Rejection::invalid("passphrase", message));
+        }
         let outcome = tx.replace(old, new, format!("{old} updated"));
         if old.spec != new.spec {
             tx.update_pool(new.id, |status| status.failed_managers.clear());
@@ -69,7 +76,11 @@ impl Transaction<'_> {
 
     fn check_pool(&self, new: &Manifest<StoragePoolSpec>) -> Result<(), Rejection> {
         let settings = &new.spec.settings;
-        new.spec.key.iter().try_for_each(|key| self.check_sealed(key))?;
+        new.spec
+            .key
+            .iter()
+            .chain(&new.spec.passphrase)
+            .try_for_each(|key| self.check_sealed(key))?;
         settings.projects.iter().try_for_each(|name| self.require_project(name).map(drop))?;
         let others = || self.pools().filter(|other| other.meta.id != new.id);
         let count =
@@ -120,7 +131,7 @@ impl Transaction<'_> {
     pub(crate) fn resync_pools(&mut self, host: HostId, held: &[DesiredPool]) -> ApplyResult {
         self.check_needs_resync(host)?;
         held.iter()
-            .filter_map(|it| it.sealed.as_ref())
+            .flat_map(|it| it.sealed.iter().chain(sealed_passphrase(it)))
             .try_for_each(|key| self.check_sealed(key))?;
         for pool in held {
             let settings = PoolSettings {
@@ -131,10 +142,12 @@ impl Transaction<'_> {
                 projects: vec![default_project()],
                 ..PoolSettings::new(pool.backend.clone())
             };
-            if settings.first_error().is_some() {
+            let passphrase = sealed_passphrase(pool).cloned();
+            if settings.first_error().is_some() || passphrase.is_some() != pool.passphrase.is_some()
+            {
                 continue;
             }
-            let spec = StoragePoolSpec { settings, key: pool.sealed.clone() };
+            let spec = StoragePoolSpec { settings, key: pool.sealed.clone(), passphrase };
             let message = format!("pool {} re-registered for the default project only", pool.name);
             let charged = self.drop_replaced_pool(host, pool);
             let is_new =
@@ -142,8 +155,12 @@ impl Transaction<'_> {
             charged.into_iter().for_each(|vm| self.charge_pools(vm));
             let known = self.resources.pools.get(pool.id);
             if is_new || known.is_some_and(|known| pool.fences && !known.status.fences) {
+                // A token makes the passphrase final, and a restored one may have been corrected since.
+                let has_passphrase = pool.passphrase.is_some()
+                    || known.is_some_and(|it| it.spec.passphrase.is_some());
+                let token = pool.token.filter(|_| is_new || !has_passphrase);
                 self.update_pool(pool.id, |status| {
-                    (status.token, status.fences) = (status.token.or(pool.token), pool.fences);
+                    (status.token, status.fences) = (status.token.or(token), pool.fences);
                 });
                 self.publish_pool(&pool.name);
             }
@@ -234,6 +251,13 @@ impl Transaction<'_> {
                 self.touch_host(manager);
             }
         }
+    }
+}
+
+const fn sealed_passphrase(pool: &DesiredPool) -> Option<&Sealed> {
+    match &pool.passphrase {
+        Some(DesiredPassphrase::Sealed(sealed)) => Some(sealed),
+        _ => None,
     }
 }
 

@@ -225,6 +225,9 @@ pub struct HostPool {
     pub health: PoolHealth,
     /// The latest conclusive test of locks. A manager passes when another host sees its lock.
     pub locks: LockSupport,
+    /// Whether the pool has a passphrase.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_encrypted: bool,
 }
 
 /// The control plane's record of a host.

@@ -17,12 +17,21 @@ use crate::store::{Object, Spec};
 /// A named place for disks: a directory on each host, or storage that hosts share.
 pub type StoragePool = Object<StoragePoolSpec>;
 
-/// The settings and encrypted key of a pool.
+/// The settings and encrypted secrets of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoragePoolSpec {
-    /// Its `key` field is always `None`.
+    /// Its fields `key` and `passphrase` are always `None`.
     pub settings: PoolSettings,
     pub key: Option<Sealed>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passphrase: Option<Sealed>,
+}
+
+impl StoragePoolSpec {
+    /// Returns the spec of a pool without secrets.
+    pub const fn new(settings: PoolSettings) -> Self {
+        Self { settings, key: None, passphrase: None }
+    }
 }
 
 /// What the cluster knows about a pool. A local directory has only `vms` and `vm_bytes`.

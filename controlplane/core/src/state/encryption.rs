@@ -40,7 +40,10 @@ impl Host {
 
     /// Whether the host can encrypt files in `pool`, or in its default directory.
     pub fn can_encrypt(&self, pool: Option<&Name>) -> bool {
-        self.encryption().is_some_and(|it| it.pools.contains(&pool.cloned()))
+        match pool.and_then(|name| self.status.pools.get(name)).filter(|it| it.is_shared) {
+            Some(shared) => shared.is_encrypted,
+            None => self.encryption().is_some_and(|it| it.pools.contains(&pool.cloned())),
+        }
     }
 
     /// The pools of `vm` that the host cannot encrypt. The default directory has files of every VM.
@@ -137,10 +140,11 @@ impl State {
         let policy = self.site_encryption(host);
         let is_strict = policy == SiteEncryption::Strict;
         // The pools of a reinstalled host can hold files from a policy that has ended, and an LVM or
-        // ZFS pool can be encrypted without any.
+        // ZFS pool can be encrypted without any. A volume that leaves an encrypted pool stays encrypted.
         let may_lack_keys = self.storage_keys.master.is_some()
             && (self.rejoined.contains_key(&host.meta.id)
-                || host.status.pools.keys().any(|it| self.is_made_of_drives(Some(it))));
+                || (host.status.pools.iter())
+                    .any(|(name, it)| it.is_encrypted || self.is_made_of_drives(Some(name))));
         (policy != SiteEncryption::Off || !vms.is_empty() || may_lack_keys)
             .then(|| Box::new(DesiredEncryption { vms, is_strict, ..DesiredEncryption::default() }))
     }
@@ -148,7 +152,9 @@ impl State {
     /// Says why a host cannot encrypt files in `pool`, and how to change that.
     pub(crate) fn encryption_obstacle(&self, pool: Option<&Name>) -> String {
         match pool {
-            Some(name) if self.is_shared_pool(pool) => format!("pool {name} is shared"),
+            Some(name) if self.is_shared_pool(pool) => {
+                format!("pool {name} was not created with `--passphrase-file`")
+            }
             Some(name) if self.is_made_of_drives(pool) => {
                 format!("pool {name} was not made with `pool format --encrypt`")
             }

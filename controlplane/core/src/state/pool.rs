@@ -4,7 +4,9 @@
 //! on a host, when the VM is placed.
 
 use novacron_protocol::limits::{DISK_REMOVALS_MAX, VMS_MAX};
-use novacron_protocol::storage::pool::{DesiredPool, PoolFeature, PoolHealth, PoolState};
+use novacron_protocol::storage::pool::{
+    DesiredPassphrase, DesiredPool, PoolFeature, PoolHealth, PoolState,
+};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId, VolumeId};
 
@@ -257,6 +259,7 @@ impl State {
                 cache: settings.cache,
                 nfs: settings.nfs.clone(),
                 sealed: pool.spec.key.clone(),
+                passphrase: pool.spec.passphrase.clone().map(DesiredPassphrase::Sealed),
                 token: status.token,
                 is_manager: is_manager(pool),
                 fences: status.fences,

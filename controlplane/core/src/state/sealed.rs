@@ -33,7 +33,7 @@ pub enum SealPurpose<'a> {
     Cookie,
     /// The key and credentials of a backup repository.
     Repository,
-    /// The Ceph key of a storage pool.
+    /// The key or passphrase of a storage pool.
     Pool,
     /// The password of a host's BMC.
     Bmc,
@@ -146,7 +146,9 @@ impl State {
             add(holder, SealPurpose::Repository, Some(&repository.spec.secrets));
         }
         for pool in self.pools() {
-            add(Some(ResourceId::Pool(pool.meta.id)), SealPurpose::Pool, pool.spec.key.as_ref());
+            for value in [&pool.spec.key, &pool.spec.passphrase] {
+                add(Some(ResourceId::Pool(pool.meta.id)), SealPurpose::Pool, value.as_ref());
+            }
         }
         for (slot, value) in self.sealed_credentials() {
             match slot {
@@ -203,7 +205,10 @@ impl State {
                 rewrite(&mut all.repositories, id, |spec, _| swap(Some(&mut spec.secrets)));
             }
             Some(ResourceId::Pool(id)) => {
-                rewrite(&mut all.pools, id, |spec, _| swap(spec.key.as_mut()));
+                rewrite(&mut all.pools, id, |spec, _| {
+                    swap(spec.key.as_mut());
+                    swap(spec.passphrase.as_mut());
+                });
             }
             Some(ResourceId::User(id)) => rewrite(&mut all.users, id, |_, status| {
                 swap(status.password.as_mut());

@@ -143,7 +143,7 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
       : unwrap(api.POST("/api/v1/pools", { body }));
   function setKind(kind: string) {
     const backend = blank(kind as Backend["kind"]);
-    setSpec({ ...spec, backend, nfs: null, key: null, overcommit_percent: null });
+    setSpec({ ...spec, backend, nfs: null, key: null, passphrase: null, overcommit_percent: null });
   }
   return (
     <FormDialog
@@ -190,6 +190,17 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
           required={!old && spec.backend.kind !== "nvme-tcp"}
           value={spec.key ?? ""}
           onChange={(key) => setSpec({ ...spec, key: key || null })}
+        />
+      )}
+      {!LOCAL.includes(spec.backend.kind) && (!old || old.hosts_ready === 0) && (
+        <TextField
+          label="Encryption passphrase"
+          name="/spec/passphrase"
+          type="password"
+          autoComplete="new-password"
+          hint="Optional; at least 32 random characters. Keep a copy, because it cannot be shown or changed later"
+          value={spec.passphrase ?? ""}
+          onChange={(passphrase) => setSpec({ ...spec, passphrase: passphrase || null })}
         />
       )}
       <SiteSelectorField {...bind("host_labels")} value={spec.host_labels ?? {}} />

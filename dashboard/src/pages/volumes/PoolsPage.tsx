@@ -101,7 +101,10 @@ export default function PoolsPage() {
             header: "Encryption",
             width: 110,
             secondary: true,
-            cell: (it) => (it.hosts_encrypting ? `${it.hosts_encrypting} of ${it.hosts}` : "No"),
+            cell: (it) => {
+              if (it.spec.passphrase) return "On";
+              return it.hosts_encrypting ? `${it.hosts_encrypting} of ${it.hosts}` : "No";
+            },
           },
           { header: "VMs", width: 70, align: "end", secondary: true, cell: (it) => it.vms },
           {

@@ -43,7 +43,7 @@ pub(super) fn pool_name() -> Name {
 pub(super) fn create_pool() -> Command {
     let settings = PoolSettings::new(PoolBackend::Zfs { dataset: "tank".to_owned() });
     let id = ObjectId::from_uuid(Uuid::from_u128(2));
-    Command::create(Manifest::new(id, pool_name(), StoragePoolSpec { settings, key: None }))
+    Command::create(Manifest::new(id, pool_name(), StoragePoolSpec::new(settings)))
 }
 
 impl DataWorld {

@@ -106,6 +106,34 @@ mod integrations {
     }
 
     #[test]
+    fn encrypted_guest_keeps_its_data_and_is_fenced() -> Result<()> {
+        with_ceph("cephcrypt", |lab, ceph| {
+            ceph.shell("head -c 32 /dev/urandom | base64 >passphrase")?;
+            let passphrase = ceph.key_file().with_file_name("passphrase");
+            ceph.add_pool(lab, &format!("ceph --passphrase-file {}", passphrase.display()))?;
+            run(
+                lab,
+                &format!("{CREATE} --ha=restart; vm disk attach db data --size 1MiB --pool ceph"),
+            )?;
+            write(lab, "vda", "acknowledged")?;
+            run(lab, "vm snapshot create db kept; vm disk resize db data 32MiB")?;
+            write(lab, "vda", "reverted")?;
+            // This is more than the RBD image had room for.
+            let fill = "test $(blockdev --getsize64 /dev/vdc) = 33554432; dd if=/dev/urandom of=/dev/vdc bs=1M count=32 oflag=direct";
+            let sum = "dd if=/dev/vdc bs=1M iflag=direct 2>/dev/null | md5sum";
+            shell(lab, fill)?;
+            let before = shell(lab, sum)?;
+            run(lab, "vm migrate db; vm snapshot create db second")?;
+            ensure!(shell(lab, sum)? == before);
+            run(lab, "vm snapshot revert db kept; vm start db")?;
+            freeze_and_wake(lab)?;
+            let stored = "for it in $(rbd ls vms); do rbd export --no-progress vms/$it -; done | grep -ac acknowledged || :";
+            ensure!(ceph.shell(stored)?.trim() == "0");
+            Ok(())
+        })
+    }
+
+    #[test]
     fn frozen_host_cannot_write_after_it_wakes() -> Result<()> {
         with_ceph("cephfence", |lab, ceph| {
             ceph.add_pool(lab, "ceph")?;

@@ -5,8 +5,11 @@ mod suite;
 
 use anyhow::Result;
 use novacron_agent::backend::directory::DirectoryBackend;
+use novacron_protocol::ObjectId;
+use novacron_protocol::storage::pool::{DesiredPool, PoolBackend};
+use novacron_tests::lab::testing::{self, CpuLoad};
 
-use self::suite::run_suite;
+use self::suite::{encrypted, run_suite};
 
 #[test]
 fn local_directory_conforms() -> Result<()> {
@@ -22,6 +25,18 @@ fn shared_directory_conforms() -> Result<()> {
     run_suite([&a, &b])
 }
 
+#[test]
+fn encrypted_shared_directory_conforms() -> Result<()> {
+    // Only root can store a passphrase.
+    testing::as_root(CpuLoad::High, || {
+        let (dir, id) = (tempfile::tempdir()?, ObjectId::from_uuid(uuid::Uuid::nil()));
+        let backend = PoolBackend::SharedDirectory { path: dir.path().display().to_string() };
+        let pool = encrypted(DesiredPool::new(id, "test".parse()?, backend));
+        let open = || DirectoryBackend::shared(dir.path().to_owned()).with_encryption_of(&pool);
+        run_suite([&open()?, &open()?])
+    })
+}
+
 mod integrations {
     use std::os::fd::AsFd as _;
     use std::path::Path;
@@ -32,7 +47,6 @@ mod integrations {
     use novacron_agent::backend::rbd::RbdBackend;
     use novacron_tests::lab::ceph::Ceph;
     use novacron_tests::lab::hypervisor::Driver;
-    use novacron_tests::lab::testing::{self, CpuLoad};
     use novacron_tests::lab::{Lab, Plan};
     use rustix::thread::move_into_link_name_space;
 
@@ -40,11 +54,20 @@ mod integrations {
 
     #[test]
     fn ceph_conforms() -> Result<()> {
+        run_on_ceph("conform", |pool| pool)
+    }
+
+    #[test]
+    fn encrypted_ceph_conforms() -> Result<()> {
+        run_on_ceph("conformc", encrypted)
+    }
+
+    fn run_on_ceph(name: &str, change: fn(DesiredPool) -> DesiredPool) -> Result<()> {
         testing::as_root(CpuLoad::High, || {
-            let name = "conform".to_owned();
+            let name = name.to_owned();
             let lab = Lab::lay_out(Plan { name, members: 1, hosts: 1, driver: Driver::Simulated })?;
             let ceph = Ceph::start(&lab.network.net, lab.dir())?;
-            let pool = ceph.desired_pool()?;
+            let pool = change(ceph.desired_pool()?);
             let net = fs::File::open(Path::new("/run/netns").join(lab.network.net.name()))?;
             let suite = thread::spawn(move || {
                 move_into_link_name_space(net.as_fd(), None)?;

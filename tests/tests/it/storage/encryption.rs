@@ -1,7 +1,7 @@
 //! Encrypted VMs on hosts that have their own disk and TPM.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use novacron_protocol::storage::trash::TrashKind;
 use novacron_tests::lab::agent::{Host, host_token, rejoin_token};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::testing::{self, CpuLoad};
-use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
 
 use super::trash;
@@ -60,9 +60,18 @@ fn run(lab: &Lab, lines: &str) -> Result<()> {
 
 /// Creates a VM whose user-data, memory and two disks contain `marker`, and returns its id.
 fn create(lab: &Lab, vm: &str, marker: &str, more: &str) -> Result<String> {
+    create_with_disk(
+        lab,
+        vm,
+        marker,
+        &format!("disks = [{{ name = 'data', size = '8MiB' }}]\n{more}"),
+    )
+}
+
+/// Like [`create`], with the data disk in `more`.
+fn create_with_disk(lab: &Lab, vm: &str, marker: &str, more: &str) -> Result<String> {
     lab.create_vm(&format!(
-        "name = '{vm}'\nimage = 'os'\nmemory = '128MiB'\ndisks = [{{ name = 'data', size = '8MiB' }}]\n\
-         cloud_init.user_data = '# {marker}'\n{more}"
+        "name = '{vm}'\nimage = 'os'\nmemory = '128MiB'\ncloud_init.user_data = '# {marker}'\n{more}"
     ))?;
     let script = format!(
         "test -b /dev/vdb; for d in a b; do echo {marker} | dd of=/dev/vd$d conv=fsync; done"
@@ -329,6 +338,197 @@ fn encrypted_vm_fails_over_to_its_replica() -> Result<()> {
         ensure!(!is_on_disk(survivor, SECRET)?);
         Ok(())
     })
+}
+
+mod long {
+    use super::*;
+
+    const PASSPHRASE: &str = "a-passphrase-of-32-characters-or-more";
+    /// Hosts do not encrypt their copies of images.
+    const IN_IMAGE: &str = "imported-90c4d1";
+
+    fn is_below(dir: &Path, text: &str) -> Result<bool> {
+        Ok(Command::new("grep").args(["-rqaF", text]).arg(dir).status()?.success())
+    }
+
+    fn fails(lab: &Lab, line: &str, cause: &str) -> Result<()> {
+        let error = run(lab, line).err().with_context(|| format!("`{line}` succeeded"))?;
+        ensure!(format!("{error:#}").contains(cause), "{error:#}");
+        Ok(())
+    }
+
+    /// Returns the command that creates the shared pool `nas`, and its directory.
+    fn pool_command(lab: &Lab, passphrase: &str) -> Result<(String, PathBuf)> {
+        let (dir, file) = (lab.dir().join("nas"), lab.dir().join(passphrase));
+        fs::create_dir_all(dir.join(".novacron"))?;
+        fs::write(&file, passphrase)?;
+        Ok((
+            format!(
+                "pool create nas --shared {} --passphrase-file {}",
+                dir.display(),
+                file.display()
+            ),
+            dir,
+        ))
+    }
+
+    #[test]
+    fn no_feature_leaves_plain_data_in_an_encrypted_shared_pool() -> Result<()> {
+        with_hosts("cryptnas", |lab| {
+            let (command, dir) = pool_command(lab, PASSPHRASE)?;
+            lab.add_repository()?;
+            lab.add_shared_pool("plain")?;
+            run(lab, &format!("site edit shop --encryption on; {command}"))?;
+            run(lab, "vm create other --image os --memory 128MiB --pool plain --detach")?;
+            ensure!(lab.cli().run_line("vm explain other")?.contains("--passphrase-file"));
+
+            let (image, plain) = (lab.dir().join("image.raw"), lab.dir().join("plain"));
+            fs::write(&image, format!("{IN_IMAGE:<4096}"))?;
+            run(lab, &format!("image import marked --disk {} --raw", image.display()))?;
+            run(
+                lab,
+                "vm create copy --image marked --memory 64MiB --pool nas; vm stop copy --force",
+            )?;
+            // A disk reads no other file, whatever its header says.
+            fs::write(&plain, format!("{PUBLIC:<4096}"))?;
+            run(
+                lab,
+                "vm disk attach copy data --size 1MiB --pool nas; vm start copy; vm stop copy --force",
+            )?;
+            let disk = dir.join(format!("{}/data-data.qcow2", lab.fleet().vm("copy")?.meta.id));
+            process::output(
+                Command::new("qemu-img")
+                    .args(["rebase", "-u", "-F", "raw", "-b"])
+                    .args([&plain, &disk]),
+            )?;
+            let export = lab.dir().join("export.qcow2");
+            run(lab, &format!("vm export copy {} --disk data", export.display()))?;
+            ensure!(!is_below(&export, PUBLIC)?);
+
+            let spec = "ha = 'restart'\nroot.pool = 'nas'\ndisks = [{ name = 'data', size = '8MiB', pool = 'nas' }]";
+            let db = create_with_disk(lab, "db", SECRET, spec)?;
+            await_encrypted(lab, "db")?;
+            let backup = back_up(lab, "db")?.meta.name;
+            run(lab, "vm snapshot create db one; vm clone db twin; vm migrate db")?;
+            wait::for_true("cleanup", LIMIT, || Ok(lab.fleet().vm("db")?.migration.is_none()))?;
+            create(lab, "mail", SECRET, "")?;
+            run(
+                lab,
+                "vm migrate mail --pool nas; vm migrate mail --pool=-; vm migrate mail --pool nas",
+            )?;
+            for vm in ["twin", "mail"] {
+                await_data(host_of(lab, vm)?, &lab.fleet().vm(vm)?.meta.id.to_string(), SECRET)?;
+            }
+            lab.guest_shell("db", "echo later | dd of=/dev/vdb conv=fsync")?;
+            run(lab, "vm stop mail --force; vm disk detach mail data")?;
+            let line =
+                format!("volume move mail-data --pool=- --host {}", host_of(lab, "mail")?.name());
+            wait::until("the move", LIMIT, || run(lab, &line).map(Some))?;
+            ensure!(!is_on_disk(host_of(lab, "mail")?, SECRET)?);
+            run(
+                lab,
+                "vm delete twin; vm delete mail; vm snapshot revert db one; vm start db; vm disk resize db data 16MiB",
+            )?;
+            await_data(host_of(lab, "db")?, &db, SECRET)?;
+
+            run(lab, "vm stop db --force; vm snapshot create db two; vm snapshot delete db one")?;
+            run(lab, &format!("vm export db {} --disk data --force", export.display()))?;
+            ensure!(is_below(&export, SECRET)?);
+            back_up(lab, "db")?;
+            run(lab, &format!("backup restore {backup} --in-place; vm delete db"))?;
+            run(
+                lab,
+                &format!("trash restore {} --start", trash::entry(lab, "db", TrashKind::Vm)?.id),
+            )?;
+            await_data(host_of(lab, "db")?, &db, SECRET)?;
+
+            lab.fleet().wait_protected("db", LIMIT)?;
+            let failed = usize::from(host_of(lab, "db")?.number != lab.hosts[0].number);
+            lab.hosts[failed].power_off()?;
+            await_data(&lab.hosts[1 - failed], &db, SECRET)?;
+            ensure!(!is_below(&dir, IN_IMAGE)?);
+            for text in [SECRET, PASSPHRASE] {
+                ensure!(!is_below(&dir, text)?, "the pool contains {text}");
+                ensure!(
+                    !is_on_disk(&lab.hosts[1 - failed], text)?,
+                    "the host's disk contains {text}"
+                );
+            }
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn encrypted_pool_outlasts_a_restored_control_plane_and_is_added_again_with_its_passphrase()
+    -> Result<()> {
+        with_hosts("cryptadd", |lab| {
+            let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
+            fs::write(&key, "a key of at least thirty-two characters")?;
+            run(lab, &format!("cluster backup --key-file {} {}", key.display(), backup.display()))?;
+            fails(lab, &pool_command(lab, "short")?.0, "32")?;
+            let ((command, dir), (wrong, _)) =
+                (pool_command(lab, PASSPHRASE)?, pool_command(lab, &"x".repeat(32))?);
+            run(lab, &command)?;
+            let edit = format!(
+                "pool edit nas --passphrase-file {}",
+                lab.dir().join("x".repeat(32)).display()
+            );
+            fails(lab, &edit, "cannot change the encryption")?;
+            let db = create(lab, "db", SECRET, "")?;
+            run(lab, "vm stop db --force; vm migrate db --pool nas")?;
+
+            lab.members[0].daemon.kill()?;
+            lab.members[0].wipe()?;
+            lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
+            lab.members[0].daemon.start()?;
+            lab.fleet().accept_restore(LIMIT)?;
+            run(lab, "key rotate; pool edit nas --overcommit 200; vm start db")?;
+            await_data(host_of(lab, "db")?, &db, SECRET)?;
+            ensure!(!is_below(&lab.dir().join(lab.members[0].name()), PASSPHRASE)?);
+
+            // A pool whose storage no host can reach is deleted with its trash in it.
+            run(lab, "vm snapshot create db kept")?;
+            lab.guest_shell("db", "echo later | dd of=/dev/vdb conv=fsync")?;
+            run(lab, "vm delete db")?;
+            fs::create_dir_all(dir.join("trash"))?;
+            fs::write(dir.join(format!("trash/{}.entry", uuid::Uuid::max())), "damaged")?;
+            wait::for_true("the volume", LIMIT, || {
+                Ok(
+                    lab.cli().json::<serde_json::Value>(&["pool", "show", "nas"])?["pending_removals"]
+                        == 0,
+                )
+            })?;
+            let away = lab.dir().join("away");
+            fs::rename(&dir, &away)?;
+            wait::until("the deletion", LIMIT, || run(lab, "pool delete nas").map(Some))?;
+            fs::rename(&away, &dir)?;
+            fails(
+                lab,
+                &format!("pool create nas --shared {}", dir.display()),
+                "has no passphrase",
+            )?;
+            run(lab, "pool delete nas")?;
+            fails(lab, &wrong, "another passphrase")?;
+            run(
+                lab,
+                &format!(
+                    "pool edit nas --passphrase-file {}",
+                    lab.dir().join(PASSPHRASE).display()
+                ),
+            )?;
+            let entry = trash::entry(lab, "db", TrashKind::Vm)?.id;
+            run(lab, &format!("trash restore {entry}; vm snapshot revert db kept; vm start db"))?;
+            await_data(host_of(lab, "db")?, &db, SECRET)?;
+
+            // An exported spec keeps the passphrase of its pool, and makes no plain one.
+            let (file, spec) =
+                (lab.dir().join("pool.yaml"), lab.cli().run_line("get pool nas -o yaml")?);
+            fs::write(&file, &spec)?;
+            run(lab, &format!("apply -f {}", file.display()))?;
+            fs::write(&file, spec.replace("nas", "second"))?;
+            fails(lab, &format!("apply -f {}", file.display()), "no stored passphrase")
+        })
+    }
 }
 
 fn await_log(host: &Host, text: &str, count: usize) -> Result<()> {

@@ -43,8 +43,17 @@ const TOKEN_LEN_MIN: usize = 24;
 /// Number of hexadecimal digits in a repository key.
 const KEY_DIGITS: usize = 64;
 /// Endings, in lower case, of the names that precede a credential, as in `password=`.
-const CREDENTIAL_NAMES: [&str; 8] =
-    ["authorization", "cookie", "credential", "key", "key_id", "password", "secret", "token"];
+const CREDENTIAL_NAMES: [&str; 9] = [
+    "authorization",
+    "cookie",
+    "credential",
+    "key",
+    "key_id",
+    "passphrase",
+    "password",
+    "secret",
+    "token",
+];
 
 fn is_listed(list: &str, name: &str) -> bool {
     list.split(' ').any(|it| it == name)

@@ -100,7 +100,8 @@ impl Transaction<'_> {
             _ if needs_locks && locks == LockSupport::Unknown => PoolHealth::Pending,
             _ => PoolHealth::Ready,
         };
-        Some(HostPool { id, is_shared, is_selected, health, locks })
+        let is_encrypted = pool.spec.passphrase.is_some();
+        Some(HostPool { id, is_shared, is_selected, health, locks, is_encrypted })
     }
 
     /// Records what the new `inventory` of a host says about pools. `known` are the volumes in its

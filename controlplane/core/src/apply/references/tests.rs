@@ -110,7 +110,7 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
         K::Pool => {
             let backend = json!({ "kind": "shared-directory", "path": "/x" });
             let settings = decode(json!({ "backend": backend, "projects": ["x"] }));
-            put(state, StoragePoolSpec { settings, key: None }, |status| {
+            put(state, StoragePoolSpec::new(settings), |status| {
                 status.vms.insert(parse(ID), ByteCount(1));
             })
         }

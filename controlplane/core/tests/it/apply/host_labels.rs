@@ -26,7 +26,7 @@ fn labels(pairs: &[&str]) -> Labels {
 fn add_pool(lab: &mut Fixture, selector: &str) {
     let backend = PoolBackend::SharedDirectory { path: "/srv/vms".to_owned() };
     let settings = PoolSettings { host_labels: labels(&[selector]), ..PoolSettings::new(backend) };
-    let spec = StoragePoolSpec { settings, key: None };
+    let spec = StoragePoolSpec::new(settings);
     lab.apply(Command::create(Manifest::new(ObjectId::from_uuid(id(70)), name("vms"), spec)))
         .unwrap();
 }

@@ -3,19 +3,25 @@
 use std::time::Duration;
 
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::{HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::command::{
+    HostCommand, KeyCommand, ResealedValue, VmAction, VmCommand,
+};
 use novacron_controlplane_core::controllers::alert::AlertEvaluator;
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::pool::StoragePool;
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::storage::pool::{LockSupport, PoolBackend, PoolHealth, PoolState};
+use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::storage::pool::{
+    DesiredPassphrase, LockSupport, PoolBackend, PoolHealth, PoolState,
+};
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{DataDisk, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
-use novacron_protocol::{ByteCount, Labels, ObjectId, VolumeId};
+use novacron_protocol::{ByteCount, Digest, Labels, ObjectId, VolumeId};
 
+use super::power::add_key;
 use crate::fixture::{Fixture, host, id, name, new_vm, vm};
 use crate::restore::restored;
 
@@ -234,6 +240,41 @@ fn restore_recovers_a_pool_that_was_made_again_and_ignores_its_predecessor() {
         lab.apply(HostCommand::ResyncPools { host, held }).unwrap();
         assert_eq!(pool(&lab).meta.id, pool(&before).meta.id);
     }
+}
+
+#[test]
+fn only_a_pool_with_a_passphrase_takes_encrypted_vms_and_the_passphrase_stays() {
+    let mut lab = hosts();
+    add_key(&mut lab, 1);
+    lab.create_pool("nfs", directory("/mnt/nfs")).unwrap();
+    let set = |lab: &mut Fixture, passphrase: Option<&[u8]>| {
+        let mut manifest = Manifest::from(pool(lab));
+        manifest.spec.passphrase = passphrase.map(|it| Sealed { key: 1, bytes: it.to_vec() });
+        lab.apply(Command::update(manifest, None))
+    };
+    let can_encrypt =
+        |lab: &Fixture| lab.state.host(host(2)).unwrap().can_encrypt(Some(&name("nfs")));
+    // A host's word does not make a shared pool encrypted.
+    lab.report_pool(host(2), "nfs", |it, inventory| {
+        it.health = PoolHealth::Pending;
+        inventory.encryption.pools.insert(Some(name("nfs")));
+    });
+    assert!(!can_encrypt(&lab));
+    set(&mut lab, Some(b"stored")).unwrap();
+    assert!(can_encrypt(&lab));
+
+    lab.report_pool(host(1), "nfs", |_, _| {});
+    for other in [None, Some(b"other".as_slice())] {
+        assert_refused(set(&mut lab, other), "cannot change the encryption of pool nfs");
+    }
+    add_key(&mut lab, 2);
+    assert_refused(lab.apply(KeyCommand::Retire { key: 1 }), "key");
+    let (holder, new) =
+        (Some(ResourceId::Pool(pool(&lab).meta.id)), Sealed { key: 2, bytes: vec![2] });
+    let value = ResealedValue { holder, old: Digest::of(b"stored"), new: new.clone() };
+    lab.apply(KeyCommand::Reseal(vec![value])).unwrap();
+    let sent = lab.state.desired_set(host(2)).unwrap().pools.remove(0).passphrase;
+    assert_eq!(sent, Some(DesiredPassphrase::Sealed(new)));
 }
 
 #[test]

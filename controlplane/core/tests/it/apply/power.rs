@@ -24,7 +24,7 @@ use novacron_protocol::{ByteCount, Digest, HostId, Timestamp, UserId};
 use super::sites::settle;
 use crate::fixture::{Fixture, code, event_lines, host, id, name, new_vm, operation, vm};
 
-fn add_key(lab: &mut Fixture, id: u32) {
+pub(super) fn add_key(lab: &mut Fixture, id: u32) {
     let wrapped = WrappedKey::Vault { ciphertext: "vault:v1:AAAA".to_owned() };
     let key = DataKey { id, fingerprint: Digest([1; 32]), wrapped, created_at: lab.clock() };
     lab.apply(KeyCommand::Add(key)).unwrap();

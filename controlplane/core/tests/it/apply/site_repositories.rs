@@ -104,7 +104,7 @@ mod long {
                 let backend = PoolBackend::LocalDirectory { path: format!("/mnt/pool{k}") };
                 let mut settings = PoolSettings::new(backend);
                 settings.host_labels = labels.clone();
-                let pool = StoragePoolSpec { settings, key: None };
+                let pool = StoragePoolSpec::new(settings);
                 lab.apply(Command::create(Manifest::new(object(n), own, pool))).unwrap();
                 create(&mut lab, n, &site).unwrap();
             }

@@ -7,7 +7,8 @@ use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::ObjectId;
 use novacron_protocol::identity::access::AccessKind;
-use novacron_protocol::storage::pool::{PoolBackend, PoolHealth, PoolSettings};
+use novacron_protocol::identity::secret::{REDACTED, Sealed};
+use novacron_protocol::storage::pool::{PoolBackend, PoolHealth, PoolSecret, PoolSettings};
 
 use crate::api::context::Api;
 use crate::api::crud::handlers::{check_unchanged, respond_with_target, submit_new};
@@ -49,7 +50,11 @@ impl ApiKind for StoragePoolSpec {
         let hosts_ready = state.pool_hosts(pool, PoolHealth::Ready).count();
         StoragePoolView {
             meta: view::meta(&pool.meta),
-            spec: pool.spec.settings.clone(),
+            spec: PoolSettings {
+                // A copy of the spec must not make a plain pool.
+                passphrase: pool.spec.passphrase.as_ref().map(|_| PoolSecret(REDACTED.to_owned())),
+                ..pool.spec.settings.clone()
+            },
             state: state.pool_state(pool),
             fences: pool.status.fences,
             capacity: state.pool_capacity(pool),
@@ -90,6 +95,7 @@ async fn update(
     let mut changes = diff::between("labels", &old.meta.labels, &body.labels);
     changes.extend(diff::between("", &old.spec.settings, &spec.settings));
     changes.extend((spec.key != old.spec.key).then(|| diff::redacted("key")));
+    changes.extend((spec.passphrase != old.spec.passphrase).then(|| diff::redacted("passphrase")));
     // Writing the old key back must not undo a concurrent change of it.
     let expected = ctx.expected.or(Some(old.meta.generation));
     let manifest = Manifest { labels: body.labels, spec, ..Manifest::from(old) };
@@ -101,25 +107,40 @@ async fn update(
     }
 }
 
-/// Validates the settings that replace those of `old`, and encrypts their key.
+/// Validates the settings that replace those of `old`, and encrypts their key and passphrase.
 async fn seal(
     ctx: &RequestContext,
     old: Option<&StoragePool>,
     mut settings: PoolSettings,
 ) -> Result<StoragePoolSpec, ApiError> {
+    let stored = old.and_then(|it| it.spec.passphrase.as_ref());
+    if settings.passphrase.take_if(|it| it.0 == REDACTED).is_some() && stored.is_none() {
+        let message = format!("is {REDACTED}, but there is no stored passphrase to keep");
+        return Err(ApiError::invalid("/spec/passphrase", message));
+    }
     if let Some((field, message)) = settings.first_error() {
         return Err(ApiError::invalid(&format!("/spec/{field}"), message));
     }
-    let stored = old.and_then(|old| old.spec.key.as_ref());
-    let key = match settings.key.take() {
-        Some(key) => Some(ctx.api.keyring.seal_update(SealPurpose::Pool, stored, &key.0).await?),
-        None => stored.cloned(),
-    };
+    let key =
+        seal_secret(ctx, old.and_then(|it| it.spec.key.as_ref()), settings.key.take()).await?;
+    let passphrase = seal_secret(ctx, stored, settings.passphrase.take()).await?;
     if key.is_none() && settings.backend.needs_key() {
         return Err(ApiError::invalid(
             "/spec/key",
             "is required for Ceph, and for iSCSI with a user",
         ));
     }
-    Ok(StoragePoolSpec { settings, key })
+    Ok(StoragePoolSpec { settings, key, passphrase })
+}
+
+/// Encrypts `new`, or keeps the `stored` value if there is none.
+async fn seal_secret(
+    ctx: &RequestContext,
+    stored: Option<&Sealed>,
+    new: Option<PoolSecret>,
+) -> Result<Option<Sealed>, ApiError> {
+    Ok(match new {
+        Some(new) => Some(ctx.api.keyring.seal_update(SealPurpose::Pool, stored, &new.0).await?),
+        None => stored.cloned(),
+    })
 }

@@ -10,6 +10,7 @@ use novacron_agent::backend::directory::DirectoryBackend;
 use novacron_agent::backend::{CachedImage, PoolKey, StorageBackend};
 use novacron_agent::disk::DiskLocation;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
+use novacron_protocol::storage::pool::{DesiredPassphrase, DesiredPool, PoolSecret};
 use novacron_protocol::{ByteCount, Digest};
 use novacron_tests::lab::process;
 
@@ -31,13 +32,19 @@ pub(crate) fn run_suite(hosts: Hosts<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Returns `pool` with a passphrase.
+pub(crate) fn encrypted(pool: DesiredPool) -> DesiredPool {
+    let text = PoolSecret("a-passphrase-of-32-characters-or-more".to_owned());
+    DesiredPool { passphrase: Some(DesiredPassphrase::Plain(text)), ..pool }
+}
+
 fn key(folder: &str) -> PoolKey {
     PoolKey::new(folder, "disk.qcow2")
 }
 
 fn qemu_io(disk: &DiskLocation) -> Command {
-    let ((name, format), mut command) = (disk.qemu_name(), Command::new("qemu-io"));
-    command.args(["-f", format.as_str()]).arg(name);
+    let (image, mut command) = (disk.qemu_image(), Command::new("qemu-io"));
+    image.add_to(command.args(["-f", image.format.as_str()]));
     command
 }
 
@@ -97,7 +104,8 @@ fn clones_are_independent(hosts @ [a, b]: Hosts<'_>, cache: &Path) -> Result<()>
         created?;
     }
     b.remove_unused_bases()?;
-    if a.is_shared() {
+    // An encrypted directory keeps no images.
+    if a.is_shared() && !(a.is_encrypted() && a.dir().is_some()) {
         // From now on, a clone can only come from the pool's one copy of the image.
         fs::remove_file(&base.1)?;
     }
