@@ -77,11 +77,17 @@ impl HostPool {
                 .inspect(|()| _ = encryption::unlock(dir))
                 .map(|()| None),
             None if !backend.is_shared() => local.activate(&self.desired, &*backend).map(|()| None),
-            None => {
-                local.activate(&self.desired, &*backend)?;
-                identity::verify_shared(&self.desired, &*backend).map(Some)
+            dir => {
+                if dir.is_none() {
+                    local.activate(&self.desired, &*backend)?;
+                }
+                let token = identity::verify_shared(&self.desired, &*backend)?;
+                // Release 0.2.0 has not marked its storage.
+                if !matches!(*self.checked.lock(), Some(Ok(_))) {
+                    identity::mark_cluster(&self.desired, &*backend)?;
+                }
+                Ok(Some(token))
             }
-            Some(_) => identity::verify_shared(&self.desired, &*backend).map(Some),
         }
     }
 }
@@ -401,6 +407,7 @@ impl StoragePools {
 mod tests {
     use std::fs;
 
+    use novacron_protocol::ClusterId;
     use novacron_protocol::storage::pool::PoolHealth;
 
     use super::identity::MARKER;
@@ -462,6 +469,32 @@ mod tests {
         fs::remove_dir_all(mount.join("pool")).unwrap();
         assert_eq!((check(host, &known), entries()), (Err(PoolHealth::Unavailable), 1));
         check(host, &new).unwrap();
+        assert_eq!(check(host, &known), Err(PoolHealth::Mismatched));
+    }
+
+    #[test]
+    fn storage_of_another_cluster_is_used_only_if_that_is_named_and_then_left_by_it() {
+        let [host, mount] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (host, mount) = (host.path(), mount.path());
+        fs::create_dir(mount.join(MARKER)).unwrap();
+        let [first, second, third] =
+            [1, 2, 3].map(|it| Some(ClusterId::from_uuid(uuid::Uuid::from_u128(it))));
+        let backend = PoolBackend::SharedDirectory { path: mount.display().to_string() };
+        let new = |cluster, take_over_from| DesiredPool {
+            is_manager: true,
+            cluster,
+            take_over_from,
+            ..pool(backend.clone())
+        };
+        let known =
+            DesiredPool { token: check(host, &new(None, None)).unwrap(), ..new(first, None) };
+        assert_eq!([check(host, &known), check(host, &new(first, None))], [Ok(known.token); 2]);
+        for named in [None, third] {
+            assert_eq!(check(host, &new(second, named)), Err(PoolHealth::Unavailable));
+        }
+        assert_eq!(check(host, &known), Ok(known.token));
+        let taken = check(host, &new(second, first)).unwrap();
+        assert_eq!(check(host, &new(second, None)), Ok(taken));
         assert_eq!(check(host, &known), Err(PoolHealth::Mismatched));
     }
 

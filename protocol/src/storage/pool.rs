@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::tagged::is_default;
 use crate::identity::secret::Sealed;
-use crate::{Bounded as _, ByteCount, Labels, LocalName, Name, ObjectId, VmId};
+use crate::{Bounded as _, ByteCount, ClusterId, Labels, LocalName, Name, ObjectId, VmId};
 
 /// Where a pool stores disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -276,6 +276,9 @@ pub struct PoolSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub passphrase: Option<PoolSecret>,
+    /// Lets a new shared pool use the storage of the cluster with this id, whose hosts then stop using it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub take_over_from: Option<ClusterId>,
 }
 
 impl PoolSettings {
@@ -291,6 +294,7 @@ impl PoolSettings {
             nfs: None,
             key: None,
             passphrase: None,
+            take_over_from: None,
         }
     }
 
@@ -485,6 +489,12 @@ pub struct DesiredPool {
     pub nfs: Option<NfsExport>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub passphrase: Option<DesiredPassphrase>,
+    /// The id of this cluster, with which hosts mark the storage of a shared pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterId>,
+    /// See [`PoolSettings::take_over_from`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub take_over_from: Option<ClusterId>,
 }
 
 /// The [`PoolSettings::passphrase`] in a desired state.
@@ -514,6 +524,8 @@ impl DesiredPool {
             cache: DiskCache::Auto,
             nfs: None,
             passphrase: None,
+            cluster: None,
+            take_over_from: None,
         }
     }
 }
@@ -725,6 +737,8 @@ mod tests {
             host_labels: Labels::from_pairs(labels.iter().map(String::as_str)).unwrap(),
             key: Some(PoolSecret("x".repeat(128))),
             passphrase: Some(DesiredPassphrase::Plain(PoolSecret("x".repeat(128)))),
+            cluster: Some(ClusterId::from_uuid(id)),
+            take_over_from: Some(ClusterId::from_uuid(id)),
             token: Some(ObjectId::from_uuid(id)),
             ..DesiredPool::new(ObjectId::from_uuid(id), name.clone(), rbd(&"x".repeat(64)))
         };

@@ -2,7 +2,7 @@
 //!
 //! A mount point looks empty while its file system is unmounted, so the agent could mistakenly
 //! create blank disks there. Each pool therefore holds a random token. The control plane knows the
-//! token of a shared pool, and a local pool has that of its host.
+//! token of a shared pool, and a local pool has that of its host. A shared pool also names its cluster.
 //!
 //! A local directory also gets a `.novacron` marker on first use, and is added to a list in the
 //! agent's data directory. A listed directory without its marker counts as unmounted.
@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use novacron_protocol::ObjectId;
 use novacron_protocol::storage::pool::{DesiredPool, PoolHealth};
+use novacron_protocol::{ClusterId, ObjectId};
 use parking_lot::Mutex;
 use rustix::fs::Access;
 use rustix::io::Errno;
@@ -163,9 +163,57 @@ pub(super) fn verify_shared(
                 let message = "the pool is not initialised yet".to_owned();
                 return Err(PoolFault { health: PoolHealth::Pending, message });
             }
-            found.map_or_else(|| write_token(backend, ObjectId::from_uuid(Uuid::new_v4())), Ok)
+            match found {
+                Some(found) => adopt_token(desired, backend, found),
+                None => write_token(backend, ObjectId::from_uuid(Uuid::new_v4())),
+            }
         }
     }
+}
+
+/// Records in a shared pool which cluster uses it, unless it has such a record.
+pub(super) fn mark_cluster(
+    desired: &DesiredPool,
+    backend: &dyn StorageBackend,
+) -> Result<(), PoolFault> {
+    match desired.cluster {
+        Some(own) if read_cluster(backend)?.is_none() => write_cluster(backend, own),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the token for a new pool whose storage has the token `found`. Two clusters would each purge
+/// the trash of the other, and give its volumes to their own VMs.
+fn adopt_token(
+    desired: &DesiredPool,
+    backend: &dyn StorageBackend,
+    found: ObjectId,
+) -> Result<ObjectId, PoolFault> {
+    let clusters = desired.cluster.zip(read_cluster(backend)?);
+    let Some((own, other)) = clusters.filter(|(own, other)| own != other) else { return Ok(found) };
+    if desired.take_over_from != Some(other) {
+        return Err(PoolFault::unavailable(format!(
+            "the storage belongs to another cluster; if that no longer uses it, confirm with \
+             `novacron pool edit {} --take-over {other}`",
+            desired.name
+        )));
+    }
+    // With a new token, the other cluster's hosts stop using the pool.
+    let token = write_token(backend, ObjectId::from_uuid(Uuid::new_v4()))?;
+    write_cluster(backend, own).map(|()| token)
+}
+
+fn cluster_key() -> PoolKey {
+    PoolKey::new("pool", "cluster")
+}
+
+fn read_cluster(backend: &dyn StorageBackend) -> Result<Option<ClusterId>, PoolFault> {
+    let bytes = backend.read_record(&cluster_key())?;
+    Ok(bytes.and_then(|it| String::from_utf8(it).ok()?.parse().ok()))
+}
+
+fn write_cluster(backend: &dyn StorageBackend, cluster: ClusterId) -> Result<(), PoolFault> {
+    Ok(backend.write_record(&cluster_key(), Some(cluster.to_string().as_bytes()))?)
 }
 
 fn read_token(backend: &dyn StorageBackend) -> Result<Option<ObjectId>, PoolFault> {

@@ -14,7 +14,7 @@ use novacron_protocol::storage::pool::{
     DiskCache, NFS_MOUNT_ROOT, NfsExport, NfsVersion, PoolBackend, PoolHealth, PoolSecret,
     PoolSettings, PoolState, UNFORMATTED,
 };
-use novacron_protocol::{Labels, LocalName, Name};
+use novacron_protocol::{ClusterId, Labels, LocalName, Name};
 
 use crate::commands::resource::with_site;
 use crate::commands::resource::{self, parse_label};
@@ -180,6 +180,9 @@ struct SettingsArgs {
     /// Encrypt a new shared pool with the random passphrase in this file, of which you should keep a copy
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
+    /// Use shared storage that the cluster with this ID has used, whose hosts then stop using it
+    #[arg(long, value_name = "CLUSTER_ID")]
+    take_over: Option<ClusterId>,
     /// Put the pool only on hosts with this label (repeatable)
     #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
@@ -228,6 +231,7 @@ impl SettingsArgs {
         if !self.projects.is_empty() {
             spec.projects = self.projects;
         }
+        spec.take_over_from = self.take_over.or(spec.take_over_from);
         spec.cache = self.cache.unwrap_or(spec.cache);
         spec.overcommit_percent = self.overcommit.or(spec.overcommit_percent);
         Ok(spec)

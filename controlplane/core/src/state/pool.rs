@@ -260,6 +260,8 @@ impl State {
                 nfs: settings.nfs.clone(),
                 sealed: pool.spec.key.clone(),
                 passphrase: pool.spec.passphrase.clone().map(DesiredPassphrase::Sealed),
+                cluster: self.cluster().map(|it| it.id).filter(|_| pool.is_shared()),
+                take_over_from: settings.take_over_from,
                 token: status.token,
                 is_manager: is_manager(pool),
                 fences: status.fences,

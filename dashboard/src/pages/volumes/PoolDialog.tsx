@@ -203,6 +203,15 @@ export function PoolDialog({ old, onClose }: { old?: Pool; onClose: () => void }
           onChange={(passphrase) => setSpec({ ...spec, passphrase: passphrase || null })}
         />
       )}
+      {!LOCAL.includes(spec.backend.kind) && old?.hosts_ready === 0 && (
+        <TextField
+          label="Take over from cluster"
+          name="/spec/take_over_from"
+          hint="The ID of a cluster that has used this storage; its hosts then stop using it"
+          value={spec.take_over_from ?? ""}
+          onChange={(id) => setSpec({ ...spec, take_over_from: id || null })}
+        />
+      )}
       <SiteSelectorField {...bind("host_labels")} value={spec.host_labels ?? {}} />
       <LabelsField
         label="Host labels"
