@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::storage::trash::TrashKind;
 use novacron_tests::lab::agent::{Host, host_token, rejoin_token};
-use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
@@ -341,6 +341,8 @@ fn encrypted_vm_fails_over_to_its_replica() -> Result<()> {
 }
 
 mod long {
+    use novacron_api::pool::StoragePoolView;
+
     use super::*;
 
     const PASSPHRASE: &str = "a-passphrase-of-32-characters-or-more";
@@ -396,11 +398,19 @@ mod long {
                 "vm disk attach copy data --size 1MiB --pool nas; vm start copy; vm stop copy --force",
             )?;
             let disk = dir.join(format!("{}/data-data.qcow2", lab.fleet().vm("copy")?.meta.id));
-            process::output(
-                Command::new("qemu-img")
-                    .args(["rebase", "-u", "-F", "raw", "-b"])
-                    .args([&plain, &disk]),
+            let (key, options) = (
+                format!("--object=secret,id=key,data={PASSPHRASE}"),
+                format!("driver=qcow2,encrypt.key-secret=key,file.filename={}", disk.display()),
+            );
+            let base = plain.to_string_lossy();
+            process::run(
+                "qemu-img",
+                &["rebase", "-u", "-F", "raw", "-b", &base, &key, "--image-opts", &options],
             )?;
+            run(lab, "vm start copy")?;
+            let domain = hypervisor::virsh(&host_of(lab, "copy")?.space, &["dumpxml", "copy"])?;
+            ensure!(domain.contains("data-data.qcow2") && !domain.contains(&*base), "{domain}");
+            run(lab, "vm stop copy --force")?;
             let export = lab.dir().join("export.qcow2");
             run(lab, &format!("vm export copy {} --disk data", export.display()))?;
             ensure!(!is_below(&export, PUBLIC)?);
@@ -492,11 +502,9 @@ mod long {
             run(lab, "vm delete db")?;
             fs::create_dir_all(dir.join("trash"))?;
             fs::write(dir.join(format!("trash/{}.entry", uuid::Uuid::max())), "damaged")?;
-            wait::for_true("the volume", LIMIT, || {
-                Ok(
-                    lab.cli().json::<serde_json::Value>(&["pool", "show", "nas"])?["pending_removals"]
-                        == 0,
-                )
+            wait::for_true("the removal", LIMIT, || {
+                Ok(lab.cli().json::<StoragePoolView>(&["pool", "show", "nas"])?.pending_removals
+                    == 0)
             })?;
             let away = lab.dir().join("away");
             fs::rename(&dir, &away)?;
