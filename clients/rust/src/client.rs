@@ -372,7 +372,7 @@ impl Client {
         read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
     ) -> Result<T, ClientError> {
         // An upload may fail after hours, so the time counts from the first failure.
-        let mut failed_at = None;
+        let (mut failed_at, limit) = (None, self.retry_timeout + request.extra_retries);
         loop {
             let RoundError { error, pause } =
                 match self.try_endpoints(request, authorization, &read) {
@@ -383,11 +383,11 @@ impl Client {
                     Err(miss) => miss,
                 };
             let elapsed = failed_at.get_or_insert_with(Instant::now).elapsed();
-            let Some(pause) = pause.filter(|pause| elapsed + *pause < self.retry_timeout) else {
+            let Some(pause) = pause.filter(|pause| elapsed + *pause < limit) else {
                 return Err(error);
             };
             if !self.outage_reported.swap(true, Ordering::Relaxed) {
-                let seconds = self.retry_timeout.as_secs();
+                let seconds = limit.as_secs();
                 (self.notify)(&format!("{error}; trying again for up to {seconds} s"));
             }
             thread::sleep(pause);

@@ -22,6 +22,8 @@ pub struct ApiRequest {
     pub(crate) etag: Option<LogIndex>,
     pub(crate) accept: &'static str,
     pub(crate) response_timeout: Duration,
+    /// Added to the time for which the client retries.
+    pub(crate) extra_retries: Duration,
 }
 
 #[derive(Debug)]
@@ -50,6 +52,7 @@ impl ApiRequest {
             etag: None,
             accept: "application/json, application/problem+json",
             response_timeout: RESPONSE_TIMEOUT,
+            extra_retries: Duration::ZERO,
         }
     }
 
@@ -105,6 +108,12 @@ impl ApiRequest {
     #[must_use]
     pub fn extend_timeout(self, wait: Duration) -> Self {
         Self { response_timeout: self.response_timeout + wait, ..self }
+    }
+
+    /// Retries for `wait` longer, for a request that the server puts off until slow work has ended.
+    #[must_use]
+    pub fn extend_retries(self, wait: Duration) -> Self {
+        Self { extra_retries: wait, ..self }
     }
 
     /// Sets the `Accept` header, for responses that are not JSON.

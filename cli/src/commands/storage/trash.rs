@@ -1,13 +1,14 @@
 //! `novacron trash`: lists, restores and purges deleted data.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use clap::Subcommand;
 use novacron_api::operation::OperationView;
 use novacron_api::trash::{
     RestoreTrashEntry, TrashDestination, TrashEntryView, TrashRestore, TrashSettings, TrashState,
 };
-use novacron_client::Client;
+use novacron_client::{ApiRequest, Client};
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::storage::trash::TrashKind;
 use novacron_protocol::{ByteCount, Millis, Name};
@@ -18,6 +19,10 @@ use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::output::{self, age};
 use crate::wait::{self, Detach};
+
+/// How long a restore waits for a shared pool to move the disks of a VM that was just deleted. On a SAN, that
+/// takes several turns at the pool's lock, and each can wait for a host that has stalled.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(270);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashCommand {
@@ -184,9 +189,11 @@ pub(crate) fn restore(
     request: &RestoreTrashEntry,
     detach: Detach,
 ) -> CliResult {
+    let request = ApiRequest::post_json(&format!("/trash/{}/restore", entry.id), request);
     let restored = invocation
         .client()?
-        .post::<TrashRestore>(&format!("/trash/{}/restore", entry.id), request)?;
+        .execute(&request.extend_retries(REMOVAL_TIMEOUT))?
+        .json::<TrashRestore>()?;
     output::warn(&restored.view.warnings);
     let Some(operation) = restored.view.operation else {
         return invocation
