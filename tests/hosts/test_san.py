@@ -138,6 +138,9 @@ def test_pool_outlasts_a_restart_of_the_target_with_a_larger_lun_and_a_power_cut
             counter.restart()
         finally:
             other.run("date --set=-2days")
+    # The host has found the LUN while that was reserved, and must send it the guest's flushes all the same.
+    modes = host.run("cat /sys/block/{dm-*,sd*}/queue/write_cache")
+    assert set(modes.splitlines()) == {"write back"}, modes
     await_pool(fleet, "san", 2)
 
 

@@ -122,8 +122,38 @@ impl Lun {
         if numbers.product::<Result<u64, _>>().map_err(io::Error::other)? <= self.size()?.0 {
             return Ok(());
         }
-        paths.iter().try_for_each(|it| fs::write(it.sysfs().join("device/rescan"), "1"))?;
+        paths.iter().try_for_each(Self::rescan)?;
         self.multipath_name().map_or(Ok(()), |name| multipathd(&["resize", "map", &name]).map(drop))
+    }
+
+    /// Makes the kernel pass flushes on, if the storage has a write cache. The host must be registered, and
+    /// the tables of the devices on top must be loaded afterwards.
+    ///
+    /// A reserved SCSI device may not tell an unregistered host its cache mode. Linux then assumes that there is no
+    /// cache, and drops every flush; see `findings/tgt-reserved-cache-mode.sh`.
+    pub(super) fn follow_cache_mode(&self) -> io::Result<()> {
+        let paths = self.paths();
+        let mut doubtful = paths.iter().filter(|it| !it.is_nvme() && !it.sends_flushes());
+        doubtful.try_for_each(Self::rescan)?;
+        let is_stale = || !self.sends_flushes() && paths.iter().any(Self::sends_flushes);
+        if let Some(name) = self.multipath_name().filter(|_| is_stale()) {
+            multipathd(&["reload", "map", &name])?;
+        }
+        match is_stale() {
+            true => {
+                Err(io::Error::other("its multipath device does not flush the storage's cache"))
+            }
+            false => Ok(()),
+        }
+    }
+
+    fn sends_flushes(&self) -> bool {
+        attribute(&self.sysfs(), "queue/write_cache") == "write back"
+    }
+
+    /// Has the kernel read the properties of a SCSI disk again.
+    fn rescan(&self) -> io::Result<()> {
+        fs::write(self.sysfs().join("device/rescan"), "1")
     }
 
     pub(super) fn open(&self, access: OFlags) -> io::Result<LunFile> {

@@ -17,7 +17,7 @@ use super::lun::{Lun, LunFile};
 use super::mappings::LocalState;
 use super::request::{SanAction, SanRequest};
 use super::reservation::{Reservations as _, is_conflict};
-use super::roster::{self, Observations, Roster};
+use super::roster::{self, HostKey, Observations, Roster};
 use super::session::LockedPool;
 use super::volume_group::{DEVICE_MIN, GroupLabel, ROSTER_START, VolumeGroup};
 use crate::backend::helper::{self, HelperRequest};
@@ -126,12 +126,17 @@ impl SanRequest {
         }
         // Others may have taken over disks while this host was fenced. Its guests wait until that is known.
         eprintln!("registering with {}", self.location);
-        let joined = local.suspend().and_then(|()| roster::join(lun, self.host));
+        let joined = local.suspend().and_then(|()| self.join(lun));
         let result = joined.and_then(|key| self.run_locked(lun, roster(key), local, memory));
         if local.key.is_none() {
             local.fail_io();
         }
         result?
+    }
+
+    fn join(&self, lun: &Lun) -> io::Result<HostKey> {
+        let key = roster::join(lun, self.host)?;
+        lun.follow_cache_mode().map(|()| key)
     }
 
     /// The outer error means that the action has not begun.
@@ -199,7 +204,7 @@ impl SanRequest {
             if is_registered { lun.clear() } else { Ok(()) }
         })?;
         // Of two hosts that get here at once, at least the later sees the other.
-        if !roster::registered(lun, roster::join(lun, self.host)?)?.is_empty() {
+        if !roster::registered(lun, self.join(lun)?)?.is_empty() {
             return Err(in_use());
         }
         VolumeGroup::format(lun, &lun.open(OFlags::RDWR)?)
