@@ -67,6 +67,7 @@ bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK
 
 bench-replica: $(if $(PACKAGES),,package) ## Compare a synchronous replica with plain DRBD and local disks on stock hosts (root); QUICK=1
 	@packaging/setup.sh build lab debian hosts
+	$(CARGO) build --locked --workspace --test tidy --bin novacron-lab
 	tests/hosts/host-image.sh trixie >/dev/null
 	tests/hosts/guest-image.sh >/dev/null
 	PATH=$$PATH:/usr/sbin PYTHONPATH=tests/hosts tests/hosts/isolate.sh /usr/bin/python3 -B -u bench/replica.py $(if $(QUICK),512,4096)

@@ -5,15 +5,19 @@
 - `iops`: writes of 4 KiB to a VM's disk, against a DRBD resource that is configured by hand.
 - `resync_bytes`: what DRBD sends after an outage of its link, against the changed data.
 - `migrated_bytes`: what the source sends to migrate a VM with DATA_MIB of random data, against a VM without a replica.
+
+That last VM runs on hosts in network namespaces, with the same programs and guest. It needs no DRBD, and an emulated host
+would take 40 minutes to send the same bytes.
 """
 
 import json
 import re
+import shlex
 import statistics
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from fleet import LEASE_S, Fleet
+from fleet import LEASE_S, Fleet, package
 from machine import ROOT, run, wait_for
 from test_replicas import is_in_sync, without_drbd
 
@@ -23,10 +27,52 @@ WRITES = 2_000
 AREA_MIB = 128
 #: Under emulation, a copy of 4 GiB takes this long.
 COPY_TIMEOUT_S = 3_600
+LAB_NAME = "replica"
+
+
+class LabHost:
+    """A host of `LabFleet`."""
+
+    def __init__(self, name):
+        self.name = name
+        self.address = self.run("ip -4 -o address show eth0").split()[3].split("/")[0]
+
+    def run(self, script):
+        return run(f"ip netns exec nc-{LAB_NAME}-{self.name} bash -euc {shlex.quote(script)}")
+
+
+class LabFleet(Fleet):
+    """Two hosts of `novacron-lab` that run the packaged programs."""
+
+    def __enter__(self):
+        run(["dpkg-deb", "-x", package("novacron-agent"), self.work])
+        self.lab = f"NOVACRON_BIN_DIR={self.work}/usr/bin {ROOT}/target/debug/novacron-lab"
+        self.wrapper = run(f"{self.lab} up --name {LAB_NAME} --members 1 --hosts 2 --driver qemu")
+        self.hosts = [LabHost("h1"), LabHost("h2")]
+        self.import_guest()
+        return self
+
+    def __exit__(self, *_):
+        run(f"{self.lab} down {LAB_NAME}; rm -r {self.work}")
+
+    def cli(self, arguments):
+        return run(f"{self.wrapper} {arguments}")
+
+
+def measure_local_disk(data, data_mib):
+    """Returns `migrated_bytes` for a VM whose local disk holds the file `data`."""
+    with LabFleet("bench-local") as fleet:
+        fleet.create("local", spec=f'disks = [{{ name = "data", size = "{data_mib}MiB" }}]', memory="256MiB")
+        source = fleet.host_of("local")
+        fleet.cli("vm stop local --force")
+        disk = f"/var/tmp/novacron-lab/{LAB_NAME}/{source.name}/agent/vms/*/data-data.qcow2"
+        run(f"qemu-img convert -n -f raw -O qcow2 {data} {disk}")
+        fleet.cli("vm start local")
+        fleet.boot_id("local")
+        return migrated_bytes(fleet, "local", source, *(set(fleet.hosts) - {source}))
 
 
 def set_up(fleet, data_mib):
-    run(f"head -c {data_mib}M /dev/urandom >{fleet.work}/data")
     data = f"-drive if=none,id=data,format=raw,readonly=on,file={fleet.work}/data -device virtio-blk-pci,drive=data,serial=data"
     hosts = [fleet.boot("trixie", drives={"fast": 2 * data_mib + 4096}, devices=data) for _ in range(2)]
     fleet.start_member()
@@ -41,13 +87,12 @@ def set_up(fleet, data_mib):
         list(threads.map(join, hosts))
 
 
-def create(fleet, vm, data_mib, options=""):
-    """Creates a VM whose data disk is full, and returns its host, the other host, and that disk's device."""
-    fleet.create(vm, f"--pool fast {options}", f'disks = [{{ name = "data", size = "{data_mib}MiB", pool = "fast" }}]', memory="256MiB")
+def create(fleet, vm, data_mib):
+    """Creates a VM with a replica and a full data disk, and returns its host, the other host, and that disk's device."""
+    fleet.create(vm, "--pool fast --ha", f'disks = [{{ name = "data", size = "{data_mib}MiB", pool = "fast" }}]', memory="256MiB")
     host = fleet.host_of(vm)
     device = next(word for word in host.run(f"virsh domblklist {vm}").split() if ".datadata." in word)
-    if options:
-        wait_for("the replica", lambda: is_in_sync(host), COPY_TIMEOUT_S)
+    wait_for("the replica", lambda: is_in_sync(host), COPY_TIMEOUT_S)
     host.run(f"dd if=/dev/disk/by-id/virtio-data of={device} bs=4M iflag=direct oflag=direct", timeout_s=COPY_TIMEOUT_S)
     return host, *(set(fleet.hosts) - {host}), device
 
@@ -89,7 +134,12 @@ def migrated_bytes(fleet, vm, source, destination):
 
 def measure(fleet, data_mib):
     """Yields the case, system, metric, value and unit of each figure."""
-    host, other, device = create(fleet, "sync", data_mib, "--ha")
+    run(f"head -c {data_mib}M /dev/urandom >{fleet.work}/data")
+    migration = f"migration of {data_mib} MiB"
+    yield migration, "local", "migrated_bytes", measure_local_disk(fleet.work / "data", data_mib), "B"
+
+    set_up(fleet, data_mib)
+    host, other, device = create(fleet, "sync", data_mib)
     devices, rates = {"novacron": device, "drbd": configure_by_hand(host, other)}, {"novacron": [], "drbd": []}
     for number in range(ROUNDS):
         for system in sorted(devices, reverse=number % 2):
@@ -110,17 +160,13 @@ def measure(fleet, data_mib):
     yield "outage", "novacron", "resync_bytes", sent_bytes(host, f"ip daddr {other.address} ip protocol tcp", outage), "B"
     yield "outage", "novacron", "changed_bytes", WRITES << 12, "B"
 
-    case = f"migration of {data_mib} MiB"
-    yield case, "novacron", "migrated_bytes", migrated_bytes(fleet, "sync", host, other), "B"
-    fleet.cli("vm stop sync --force")
-    yield case, "local", "migrated_bytes", migrated_bytes(fleet, "local", *create(fleet, "local", data_mib)[:2]), "B"
+    yield migration, "novacron", "migrated_bytes", migrated_bytes(fleet, "sync", host, other), "B"
 
 
 def main():
     data_mib, results = int(sys.argv[1]), ROOT / "target/bench/replica.jsonl"
     results.parent.mkdir(exist_ok=True)
     with Fleet("bench-replica") as fleet, results.open("w") as file:
-        set_up(fleet, data_mib)
         rows = []
         for case, system, metric, value, unit in measure(fleet, data_mib):
             print(json.dumps({"case": {"name": case}, "system": system, "metric": metric, "value": value, "unit": unit}), file=file, flush=True)
