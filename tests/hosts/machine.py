@@ -201,7 +201,9 @@ class Machine:
 
     def problems(self):
         """Returns the AppArmor denials and unit failures since the last call, including those of earlier boots."""
-        journal = self.run("journalctl --quiet --output=short-iso --cursor-file=/root/cursor; sync /root/cursor /root")
+        # journalctl 257 can take a file that is being written for truncated. It then reads nothing, and makes no cursor.
+        script = "journalctl --quiet --output=short-iso --cursor-file=/root/cursor; sync /root/cursor /root"
+        [journal] = wait_for("the journal", lambda: [self.run(script)])
         with self.file("journal").open("a") as log:
             print(journal, file=log)
         found = re.findall(r'^.*(?:apparmor="DENIED"|systemd\[1\]: .*(?:Failed with result|ordering cycle)).*', journal, re.M)
