@@ -610,6 +610,7 @@ mod tests {
     use super::*;
     use crate::disk::DiskLocation;
     use crate::hypervisor::binding::HostBinding;
+    use crate::hypervisor::testing::defined_xml;
     use novacron_protocol::scheduling::dedicated::{HugepageSize, PciDevice};
     use novacron_protocol::storage::pool::DiskCache;
     use novacron_protocol::vm::{HardwareVersion, NicModel, OsProfile, VmSpec};
@@ -685,12 +686,7 @@ mod tests {
             vec![device(&["0000:3b:00.0", "0000:3b:00.1"]), device(&["0001:af:10.4"])];
         let spec = DomainSpec { pci_devices, ..bound("0-1", ["2", "9"], [0, 1]) };
         insta::assert_snapshot!("dedicated", rendered(&spec, DomainType::Kvm));
-        let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
-        let xml = render(&spec, DomainType::Test);
-        let domain =
-            libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
-        let snapshot = format!("<snapshot>{}</snapshot>", domain.xml_desc(0).unwrap());
-        domain.undefine().unwrap();
+        let snapshot = format!("<snapshot>{}</snapshot>", defined_xml(&spec));
         assert!(spec.binding.matches_snapshot(&snapshot), "{snapshot}");
         assert!(!bound("0-1", ["3", "9"], [0, 1]).binding.matches_snapshot(&snapshot));
         assert!(!HostBinding::default().matches_snapshot(&snapshot));

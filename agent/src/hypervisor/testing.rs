@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use novacron_protocol::{ByteCount, Generation, VcpuCount, VmId};
 
+use super::domain_xml::{self, DomainType};
 use super::{DomainDisk, DomainSpec, EventSink, HypervisorEvent};
 use crate::disk::DiskLocation;
 
@@ -19,6 +20,17 @@ pub(crate) fn domain_spec(id: u64) -> DomainSpec {
         console_log: Some("/nowhere/console.log".into()),
         ..DomainSpec::new(vm_id(id), VcpuCount(1), ByteCount::mib(64))
     }
+}
+
+/// Has libvirt validate and define the domain `spec`, and returns the XML that it keeps.
+pub(crate) fn defined_xml(spec: &DomainSpec) -> String {
+    let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
+    let xml = domain_xml::render(spec, DomainType::Test);
+    let domain =
+        libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
+    let xml = domain.xml_desc(0).unwrap();
+    domain.undefine().unwrap();
+    xml
 }
 
 /// Returns an event sink and the list of events that it receives.

@@ -92,8 +92,7 @@ fn sources<'a>(domain: &'a Document<'_>, attribute: &str) -> Vec<&'a Path> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::domain_xml::{self, DomainType};
-    use crate::hypervisor::testing::domain_spec;
+    use crate::hypervisor::testing::{defined_xml, domain_spec};
 
     #[test]
     fn devices_are_valid_and_read_back_from_libvirt() {
@@ -106,12 +105,7 @@ mod tests {
         ]
         .map(|(name, source)| (name.parse().unwrap(), source))
         .into();
-        let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
-        let xml = domain_xml::render(&spec, DomainType::Test);
-        let domain =
-            libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
-        let xml = domain.xml_desc(0).unwrap();
-        domain.undefine().unwrap();
+        let xml = defined_xml(&spec);
         let document = Document::parse(&xml).unwrap();
         assert_eq!(drives(&document), [Path::new("/dev/disk/by-id/a")]);
         assert_eq!(folders(&document), [Path::new("/srv/media")]);

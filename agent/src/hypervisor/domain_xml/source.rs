@@ -106,19 +106,13 @@ pub(crate) fn of_disk(xml: &str) -> Option<DiskLocation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::domain_xml::{self, DomainType};
-    use crate::hypervisor::testing::domain_spec;
+    use crate::hypervisor::testing::{defined_xml, domain_spec};
 
     /// Defines a domain with the disk `location`, checks that it is read back, and returns its XML.
     fn define(location: &DiskLocation) -> String {
         let mut spec = domain_spec(77);
         spec.disks = vec![DomainDisk::writable(location.clone())];
-        let libvirt = virt::connect::Connect::open(Some("test:///default")).unwrap();
-        let xml = domain_xml::render(&spec, DomainType::Test);
-        let domain =
-            libvirt.define_domain_xml_flags(&xml, virt::sys::VIR_DOMAIN_DEFINE_VALIDATE).unwrap();
-        let xml = domain.xml_desc(0).unwrap();
-        domain.undefine().unwrap();
+        let xml = defined_xml(&spec);
         let found = Document::parse(&xml).unwrap().descendants().find_map(of_node).unwrap();
         let passphrase = |it: &DiskLocation| it.native().and_then(NativeDisk::passphrase);
         assert_eq!((&found, passphrase(&found)), (location, passphrase(location)));
