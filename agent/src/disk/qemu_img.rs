@@ -515,6 +515,21 @@ mod tests {
     }
 
     #[test]
+    fn disk_whose_data_is_in_another_file_has_no_description() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, other, data] = ["own", "other", "data"].map(|it| dir.path().join(it));
+        for (disk, option) in
+            [(&own, "compat=1.1".to_owned()), (&other, format!("data_file={}", data.display()))]
+        {
+            let mut command = Command::new("qemu-img");
+            command.args(["create", "-q", "-f", "qcow2", "-o", &option]).arg(disk).arg("1M");
+            run(&mut command, &|| false).unwrap();
+        }
+        assert_eq!(describe((&own).into()).unwrap().virtual_size, ByteCount::mib(1));
+        assert!(describe((&other).into()).unwrap_err().to_string().contains("external data file"));
+    }
+
+    #[test]
     fn linked_raw_disk_is_measured_grown_and_seen_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let (file, disk) = (dir.path().join("theirs"), dir.path().join("data.qcow2"));

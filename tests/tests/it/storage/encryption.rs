@@ -469,6 +469,43 @@ mod long {
     }
 
     #[test]
+    fn encrypted_pool_serves_a_site_without_its_uplink_and_a_reinstalled_host() -> Result<()> {
+        with_hosts("cryptsite", |lab| {
+            let (command, _) = pool_command(lab, PASSPHRASE)?;
+            run(lab, &format!("site edit shop --encryption on; {command}"))?;
+            let spec = "ha = 'restart'\ntpm = true\nroot.pool = 'nas'\n\
+                        disks = [{ name = 'data', size = '8MiB', pool = 'nas' }]";
+            let db = create_with_disk(lab, "db", SECRET, spec)?;
+            lab.fleet().wait_protected("db", LIMIT)?;
+            let owner = usize::from(host_of(lab, "db")?.number != lab.hosts[0].number);
+
+            lab.members[0].daemon.kill()?;
+            for host in &mut lab.hosts {
+                host.power_off()?;
+                host.space.shell("rm -rf /run/novacron/*")?;
+            }
+            lab.hosts.iter_mut().try_for_each(power_on)?;
+            await_data(&lab.hosts[owner], &db, SECRET)?;
+
+            lab.members[0].daemon.start()?;
+            let other = &mut lab.hosts[1 - owner];
+            other.agent.stop(LIMIT)?;
+            // libvirt's files are mounted from the same disk.
+            other.space.shell(&format!(
+                "find /run/novacron '{}/agent' -mindepth 1 -maxdepth 1 ! -name libvirt -exec rm -r {{}} +",
+                other.space.dir().display()
+            ))?;
+            let name = other.name();
+            wait::until("the host to join", LIMIT, || {
+                lab.hosts[1 - owner].join(&rejoin_token(&lab.cli(), &name)?).map(Some)
+            })?;
+            lab.hosts[1 - owner].agent.start()?;
+            wait::until("the migration", LIMIT, || run(lab, "vm migrate db").map(Some))?;
+            await_data(&lab.hosts[1 - owner], &db, SECRET)
+        })
+    }
+
+    #[test]
     fn encrypted_pool_outlasts_a_restored_control_plane_and_is_added_again_with_its_passphrase()
     -> Result<()> {
         with_hosts("cryptadd", |lab| {

@@ -179,6 +179,18 @@ mod long {
             firmware_fails_over(lab, "nas")
         })
     }
+
+    #[test]
+    fn firmware_and_snapshots_fail_over_in_an_encrypted_directory() -> Result<()> {
+        with_hosts("cryptstate", |lab| {
+            let (dir, file) = (lab.dir().join("nas"), lab.dir().join("passphrase"));
+            fs::create_dir_all(dir.join(".novacron"))?;
+            fs::write(&file, "a-passphrase-of-32-characters-or-more")?;
+            let (dir, file) = (dir.display(), file.display());
+            run(lab, &format!("pool create nas --shared {dir} --passphrase-file {file}"))?;
+            firmware_fails_over(lab, "nas")
+        })
+    }
 }
 
 mod integrations {

@@ -52,6 +52,12 @@ fn disk(gib: u64) -> DataDisk {
     DataDisk { pool: Some(name("nfs")), ..DataDisk::new(name("data"), ByteCount::gib(gib)) }
 }
 
+fn set_passphrase(lab: &mut Fixture, passphrase: Option<&[u8]>) -> ApplyResult {
+    let mut manifest = Manifest::from(pool(lab));
+    manifest.spec.passphrase = passphrase.map(|it| Sealed { key: 1, bytes: it.to_vec() });
+    lab.apply(Command::update(manifest, None))
+}
+
 /// Creates VM `n` on host `n`.
 fn place(lab: &mut Fixture, n: u128, disk: DataDisk) -> ApplyResult {
     let mut new = new_vm(n, &format!("vm-{n}"));
@@ -243,15 +249,27 @@ fn restore_recovers_a_pool_that_was_made_again_and_ignores_its_predecessor() {
 }
 
 #[test]
+fn passphrase_that_a_restore_brings_back_can_be_corrected_again() {
+    let mut before = hosts();
+    add_key(&mut before, 1);
+    before.create_pool("nfs", directory("/mnt/nfs")).unwrap();
+    set_passphrase(&mut before, Some(b"mistyped")).unwrap();
+    let mut lab = restored(&before.state);
+    set_passphrase(&mut before, Some(b"correct")).unwrap();
+    (1..=2).for_each(|n| before.report_pool(host(n), "nfs", |_, _| {}));
+
+    let held = before.state.desired_set(host(1)).unwrap().pools;
+    assert!(held[0].token.is_some() && held[0].fences);
+    lab.apply(HostCommand::ResyncPools { host: host(1), held }).unwrap();
+    assert!(pool(&lab).status.fences);
+    set_passphrase(&mut lab, Some(b"correct")).unwrap();
+}
+
+#[test]
 fn only_a_pool_with_a_passphrase_takes_encrypted_vms_and_the_passphrase_stays() {
     let mut lab = hosts();
     add_key(&mut lab, 1);
     lab.create_pool("nfs", directory("/mnt/nfs")).unwrap();
-    let set = |lab: &mut Fixture, passphrase: Option<&[u8]>| {
-        let mut manifest = Manifest::from(pool(lab));
-        manifest.spec.passphrase = passphrase.map(|it| Sealed { key: 1, bytes: it.to_vec() });
-        lab.apply(Command::update(manifest, None))
-    };
     let can_encrypt =
         |lab: &Fixture| lab.state.host(host(2)).unwrap().can_encrypt(Some(&name("nfs")));
     // A host's word does not make a shared pool encrypted.
@@ -260,12 +278,12 @@ fn only_a_pool_with_a_passphrase_takes_encrypted_vms_and_the_passphrase_stays() 
         inventory.encryption.pools.insert(Some(name("nfs")));
     });
     assert!(!can_encrypt(&lab));
-    set(&mut lab, Some(b"stored")).unwrap();
+    set_passphrase(&mut lab, Some(b"stored")).unwrap();
     assert!(can_encrypt(&lab));
 
     lab.report_pool(host(1), "nfs", |_, _| {});
     for other in [None, Some(b"other".as_slice())] {
-        assert_refused(set(&mut lab, other), "cannot change the encryption of pool nfs");
+        assert_refused(set_passphrase(&mut lab, other), "cannot change the encryption of pool nfs");
     }
     add_key(&mut lab, 2);
     assert_refused(lab.apply(KeyCommand::Retire { key: 1 }), "key");
