@@ -77,6 +77,8 @@ pub fn outside_sandbox(program: &str, timeout: Duration) -> Command {
     command
         .args(["--quiet", "--wait", "--pipe", "--collect", "--no-ask-password"])
         .arg(format!("--property=RuntimeMaxSec={}", timeout.as_secs()))
+        // The caller reports a failure and tries again. systemd would log a failed unit for each attempt.
+        .arg("--property=LogLevelMax=err")
         .args(["--", program])
         .env("SYSTEMD_IGNORE_CHROOT", "1")
         .env_remove("NOTIFY_SOCKET");
