@@ -56,6 +56,10 @@ impl PoolEncryption {
     pub(super) fn open_record(&self, record: &PoolKey, stored: Vec<u8>) -> StorageResult<Vec<u8>> {
         let cause = match (&self.0, stored.strip_prefix(RECORD_MAGIC)) {
             (None, None) => return Ok(stored),
+            // Storage that returns zeros is broken, which the token's reader reports.
+            (_, None) if *record == PoolKey::token() && stored.iter().all(|it| *it == 0) => {
+                return Ok(stored);
+            }
             (Some((_, key)), Some(sealed)) => match decrypt(key, RECORD_MAGIC, sealed) {
                 Some(content) => return Ok(content),
                 None => "the storage is encrypted with another passphrase",
@@ -217,6 +221,7 @@ mod tests {
         assert!(error(&other, stored.clone()).contains("another passphrase"));
         assert!(error(&plain, stored).contains("has no passphrase"));
         assert!(error(&own, plain.seal_record(b"token")).contains("needs empty storage"));
+        assert_eq!(own.open_record(&PoolKey::token(), vec![0; 9]), Ok(vec![0; 9]));
         let damaged = own.open_record(&PoolKey::new("trash", "entry"), RECORD_MAGIC.to_vec());
         assert_eq!(damaged, Ok(Vec::new()));
     }
