@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use novacron_api::{Problem, ProblemCode};
 use novacron_controlplane_core::{Outcome, Rejection, RejectionCode};
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
+use novacron_transport::SessionError;
 
 use crate::blobs::BlobError;
 use crate::cluster::ClusterError;
@@ -200,6 +201,10 @@ impl From<PeerError> for ApiError {
         match error {
             PeerError::NotConnected(_) => Self::new(ProblemCode::NotConnected, error.to_string())
                 .hint("use another member, or check that the host is connected"),
+            PeerError::Session(SessionError::Timeout(_) | SessionError::NoResponse) => {
+                Self::new(ProblemCode::BadGateway, error.to_string())
+                    .hint("the request may still take effect; check that before you repeat it")
+            }
             PeerError::Session(_) => {
                 Self::new(ProblemCode::BadGateway, error.to_string()).hint("try again in a moment")
             }
