@@ -36,7 +36,7 @@ const POLL: Duration = Duration::from_millis(250);
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a start or a migration waits for a replica that makes no progress.
 const PATIENCE: Duration = Duration::from_secs(60);
-const NOT_SET_UP: &str = "DRBD has not been set up yet";
+const NOT_SET_UP: &str = "the replica is being connected";
 
 #[derive(Debug, Clone)]
 pub(crate) struct SyncReplicator {

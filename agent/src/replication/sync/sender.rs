@@ -326,6 +326,7 @@ impl SyncSender {
                 restarts,
             });
         }
+        let sizes = Vec::from_iter(wanted.iter().map(|it| Some(it.size)));
         let lost =
             Vec::from_iter(lost.into_iter().map(|(_, disk, status)| (disk.clone(), status.port)));
         let waiting = Vec::from_iter(lost.iter().map(|(disk, _)| disk.clone()));
@@ -360,7 +361,10 @@ impl SyncSender {
             };
             change_links(vec![disk], LinkStep::Connect(settings)).await?;
         }
-        self.await_handshake(&waiting, job.timeout, address).await
+        let connected = self.await_handshake(&waiting, job.timeout, address).await;
+        // A resize ends the connection before it is complete, and DRBD refuses a replica of the old size.
+        let has_grown = || waiting.iter().map(|it| it.size().ok().flatten()).ne(sizes);
+        connected.map_err(|error| if has_grown() { SyncError::Resyncing } else { error })
     }
 
     /// A new or reinstalled host would get a copy of the stale disks, and then vouch for them.
