@@ -1,5 +1,7 @@
 """What a host sets up on its network: bonds, VLANs and bridges on its management NIC, and NFS mounts."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from fleet import Fleet
@@ -50,6 +52,8 @@ def test_bridge_on_a_bond_survives_a_cable_failure_and_a_power_cut(fleet):
     assert_connected()
     with pytest.raises(CommandError, match="cannot delete bridge br0"):
         fleet.cli("host interface delete h1 br0")
+    with pytest.raises(CommandError, match="cannot delete bond0 of host h1: br0 is on it"):
+        fleet.cli("host interface delete h1 bond0")
     for nic, cable in ((SECOND, "second"), (FIRST, "lan")):
         host.monitor(f"set_link {cable} off")
         wait_for("the fault", lambda nic=nic: f"degraded: {nic} of bond0 has no link" in interfaces(fleet))
@@ -57,8 +61,8 @@ def test_bridge_on_a_bond_survives_a_cable_failure_and_a_power_cut(fleet):
         host.monitor(f"set_link {cable} on")
         wait_for("the link", lambda: "degraded" not in interfaces(fleet))
 
-    # These replace the bond below the running guest. The switch does not speak LACP.
-    with pytest.raises(CommandError, match="rolled back"):
+    # These replace the bond below the running guest. The switch does not speak LACP, which cuts off only Debian 13.
+    with pytest.raises(CommandError, match="rolled back") if host.image.name == "trixie" else nullcontext():
         fleet.cli(f"host interface configure h1 bond0 --bond {FIRST},{SECOND} --mode lacp")
     assert_connected()
     fleet.cli(f"host interface configure h1 bond0 --bond {FIRST},{SECOND}")
@@ -70,6 +74,10 @@ def test_bridge_on_a_bond_survives_a_cable_failure_and_a_power_cut(fleet):
     assert_connected()
 
     fleet.cli("vm delete web")
+    fleet.cli("network create lan --bridge br0")
+    with pytest.raises(CommandError, match="cannot delete br0 of host h1: network lan uses it"):
+        fleet.cli("host interface delete h1 br0")
+    fleet.cli("network delete lan")
     for name in ("transfer", "br0", "bond0"):
         fleet.cli(f"host interface delete h1 {name}")
     assert host.run(SNAPSHOT) == before

@@ -101,7 +101,8 @@ pub(super) fn run(invocation: &Invocation, command: InterfaceCommand) -> CliResu
         // After a restore of the control plane, only the host knows its interfaces.
         let applied = || view.interfaces.clone().map(|it| it.applied).unwrap_or_default();
         let all = spec.interfaces.get_or_insert_with(applied);
-        if new.is_none() && all.iter().all(|it| it.name != name) {
+        // A deletion that the host has not carried out yet can be awaited again.
+        if new.is_none() && all.iter().chain(&applied()).all(|it| it.name != name) {
             return Err(CliError::new(format!(
                 "NovaCron has made no interface {name} on host {host}"
             )));
@@ -133,7 +134,7 @@ pub(super) fn run(invocation: &Invocation, command: InterfaceCommand) -> CliResu
                     reason.unwrap_or_default()
                 );
                 return Err(CliError::new(message).hint(format!(
-                    "the host keeps trying; {check}, and configure or delete those that are pending"
+                    "the host keeps trying; {check}, and correct or undo what is pending"
                 )));
             }
             _ if started.elapsed() > OUTCOME_TIMEOUT => return unconfirmed("has not confirmed it"),
@@ -171,7 +172,13 @@ fn list(invocation: &Invocation, host: &HostView) -> String {
             Cell::or_dash(link.master.as_ref()),
             Cell::new(link.mtu),
             Cell::or_dash(joined(&link.addresses)),
-            Cell::new(if made.is_some() { "yes" } else { "no" }),
+            match (made, &host.spec.interfaces) {
+                (None, _) => Cell::new("no"),
+                (_, Some(wanted)) if wanted.iter().all(|it| it.name != link.name) => {
+                    Cell::toned("pending deletion", Tone::Warn)
+                }
+                _ => Cell::new("yes"),
+            },
         ]);
     }
     let wanted = host.spec.interfaces.iter().flatten();

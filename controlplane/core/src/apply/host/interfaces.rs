@@ -1,5 +1,7 @@
 //! Changes the bonds, VLANs and bridges of a host.
 
+use novacron_protocol::LocalName;
+use novacron_protocol::network::NetworkLink;
 use novacron_protocol::network::interface::{HostInterface, InterfaceLink};
 
 use crate::apply::transaction::Transaction;
@@ -48,6 +50,24 @@ impl Transaction<'_> {
                 && let Some(vm) = self.served_vms(host.meta.id).into_iter().find(uses_it)
             {
                 return Err(conflict!("cannot delete bridge {} of {host}: {vm} uses it", old.name));
+            }
+        }
+        // The host would refuse these too, but then carry them out whenever their last user goes.
+        let is_gone = |name: &LocalName| {
+            interfaces.iter().all(|it| it.name != *name)
+                && report.applied.iter().any(|it| it.name == *name)
+        };
+        for upper in interfaces {
+            if let Some(name) = upper.link.lower().iter().find(|it| is_gone(it)) {
+                return Err(conflict!("cannot delete {name} of {host}: {} is on it", upper.name));
+            }
+        }
+        for network in self.networks().filter(|it| self.gets_network(host, it)) {
+            if let NetworkLink::Bridge { bridge: name } | NetworkLink::Vlan { uplink: name, .. } =
+                &network.spec.link
+                && is_gone(name)
+            {
+                return Err(conflict!("cannot delete {name} of {host}: {network} uses it"));
             }
         }
         let others =
