@@ -218,7 +218,9 @@ impl FormatDrives {
             return None;
         }
         if !(1..=POOL_DRIVES_MAX).contains(&count) {
-            return Some(("drives", format!("must have 1 to {POOL_DRIVES_MAX} entries")));
+            let text =
+                format!("must have 1 to {POOL_DRIVES_MAX} entries; name each with `--drive`");
+            return Some(("drives", text));
         }
         let needed = match self.redundancy() {
             Redundancy::Mirror if count % 2 == 1 => "an even number of",
@@ -248,16 +250,21 @@ pub type DriveFaults = BTreeMap<DriveFault, String>;
 impl HostDrives {
     /// Describes the problems. The texts hold no readings, because each change costs a Raft entry.
     pub fn faults(&self) -> DriveFaults {
-        let drives = self.drives.iter().filter_map(|Drive { name, serial, smart, .. }| {
-            let (fault, state) = match smart.health {
-                DriveHealth::Failing => (DriveFault::DriveFailing, "is failing"),
-                DriveHealth::Warning => (DriveFault::DriveWarning, "may fail"),
-                DriveHealth::Good | DriveHealth::Standby | DriveHealth::Unknown => return None,
-            };
-            let serial = serial.as_ref().map(|it| format!(" (serial {it})")).unwrap_or_default();
-            let detail = smart.detail.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
-            Some((fault, format!("drive {name}{serial} {state}{detail}")))
-        });
+        // A path to a LUN is no drive to replace. Its multipath device reports the loss.
+        let is_local = |it: &&Drive| !matches!(it.transport.as_deref(), Some("iscsi" | "fc"));
+        let drives = self.drives.iter().filter(is_local).filter_map(
+            |Drive { name, serial, smart, .. }| {
+                let (fault, state) = match smart.health {
+                    DriveHealth::Failing => (DriveFault::DriveFailing, "is failing"),
+                    DriveHealth::Warning => (DriveFault::DriveWarning, "may fail"),
+                    DriveHealth::Good | DriveHealth::Standby | DriveHealth::Unknown => return None,
+                };
+                let serial =
+                    serial.as_ref().map(|it| format!(" (serial {it})")).unwrap_or_default();
+                let detail = smart.detail.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
+                Some((fault, format!("drive {name}{serial} {state}{detail}")))
+            },
+        );
         let arrays = self.arrays.iter().filter_map(|RaidArray { name, state, level }| {
             let state = match state {
                 ArrayState::Healthy => return None,
@@ -292,8 +299,9 @@ impl HostDrives {
         for (fault, text) in drives.chain(arrays).chain(pools).chain(errors) {
             let all = faults.entry(fault).and_modify(|all| all.push_str("; ")).or_default();
             all.push_str(&text);
-            while all.len() > DRIVE_FAULT_LEN_MAX {
-                all.pop();
+            if all.len() > DRIVE_FAULT_LEN_MAX {
+                all.truncate(all.floor_char_boundary(DRIVE_FAULT_LEN_MAX - "...".len()));
+                all.push_str("...");
             }
         }
         faults
@@ -330,10 +338,12 @@ mod tests {
             ..Drive::default()
         };
         let mut drives = vec![drive(DriveHealth::Failing); 100];
+        let (name, transport) = ("sdb".to_owned(), Some("iscsi".to_owned()));
+        drives.insert(0, Drive { name, transport, ..drive(DriveHealth::Failing) });
         drives.extend([DriveHealth::Good, DriveHealth::Unknown].map(drive));
         let faults = Vec::from_iter(HostDrives { drives, ..HostDrives::default() }.faults());
         let [(DriveFault::DriveFailing, text)] = &faults[..] else { panic!("{faults:?}") };
         assert!(text.starts_with("drive sda is failing; drive sda"), "{text}");
-        assert_eq!(text.len(), DRIVE_FAULT_LEN_MAX);
+        assert!(text.len() == DRIVE_FAULT_LEN_MAX && text.ends_with("..."), "{text}");
     }
 }

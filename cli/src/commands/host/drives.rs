@@ -56,7 +56,11 @@ fn drives(found: &HostDrives) -> Table {
 fn content(drive: &Drive) -> Cell {
     match drive.signatures.as_deref() {
         _ if !drive.used_by.is_empty() => {
-            Cell::new(format!("in use: {}", drive.used_by.join(", ")))
+            // A pool's volumes have long names, and say nothing that the pool does not.
+            let is_named = |it: &&str| !it.contains(".novacron.");
+            let all = || drive.used_by.iter().map(String::as_str);
+            let users = Vec::from_iter(all().take(1).chain(all().skip(1).filter(is_named)));
+            Cell::new(format!("in use: {}", users.join(", ")))
         }
         None => Cell::toned("unreadable", Tone::Warn),
         Some([]) => Cell::new("empty"),
