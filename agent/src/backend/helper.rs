@@ -128,11 +128,11 @@ pub(super) fn feed(package: &str, command: &mut Command, input: &[u8]) -> io::Re
 }
 
 /// Loads a kernel module, unless it is loaded or built in. `remedy` tells how to get it.
-pub(super) fn load_module(module: &str, remedy: &str) -> io::Result<()> {
+pub(super) fn load_module(module: &str, options: &[&str], remedy: &str) -> io::Result<()> {
     if Path::new("/sys/module").join(module).exists() {
         return Ok(());
     }
-    run("kmod", Command::new("modprobe").arg(module)).map(drop).map_err(|error| {
+    run("kmod", Command::new("modprobe").arg(module).args(options)).map(drop).map_err(|error| {
         io::Error::other(format!("cannot load the kernel module {module}; {remedy} ({error})"))
     })
 }

@@ -228,7 +228,8 @@ fn replace_in(path: &Path, old: &str, new: &str) -> io::Result<()> {
 
 /// Returns whether a controller has just been added.
 fn connect_nvme(subsystem: &str, portal: SocketAddr, secret: Option<&str>) -> io::Result<bool> {
-    helper::load_module("nvme_tcp", "boot the distribution's kernel")?;
+    // With its default work queue, the driver of Linux 6.12.117 has stalled a host for longer than a lease.
+    helper::load_module("nvme_tcp", &["wq_unbound=1"], "boot the distribution's kernel")?;
     let address = format!("traddr={},trsvcid={}", portal.ip(), portal.port());
     let is_portal = |it: &PathBuf| {
         attribute(it, "subsysnqn") == subsystem

@@ -393,7 +393,7 @@ fn port_in(link: &Path) -> Option<u16> {
 
 /// Also checks that the module is the kernel's own, and gives it the [`HANDLER`].
 pub(super) fn load_module() -> io::Result<()> {
-    helper::load_module("drbd", "boot the distribution's kernel")?;
+    helper::load_module("drbd", &[], "boot the distribution's kernel")?;
     if !fs::read_to_string(STATUS)?.starts_with("version: 8.4.") {
         return Err(io::Error::other(
             "synchronous replicas need the kernel's own DRBD 8.4; remove drbd-dkms",

@@ -318,7 +318,7 @@ impl ThinEngine for Lvm {
         })?;
         // An earlier attempt may have been cut short.
         luks.lock()?;
-        helper::load_module("dm_thin_pool", "boot the distribution's kernel")
+        helper::load_module("dm_thin_pool", &[], "boot the distribution's kernel")
     }
 
     fn format(

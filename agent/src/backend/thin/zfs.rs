@@ -276,7 +276,7 @@ fn encryption_options(option: &str, passphrase: Option<&PoolPassphrase>) -> Vec<
 }
 
 fn load_module() -> io::Result<()> {
-    helper::load_module("zfs", "install the package zfs-dkms and the kernel's headers")
+    helper::load_module("zfs", &[], "install the package zfs-dkms and the kernel's headers")
 }
 
 fn run(command: &mut Command) -> io::Result<String> {
