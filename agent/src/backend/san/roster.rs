@@ -84,11 +84,22 @@ pub(super) struct Roster<'a> {
     pub(super) key: HostKey,
 }
 
+/// Whether a machine other than `host` is registered, or a program other than NovaCron.
+pub(super) fn has_other_users(device: &dyn Reservations, host: ObjectId) -> io::Result<bool> {
+    let host = host_bits(host)?;
+    Ok(device.keys()?.into_iter().map(HostKey).any(|it| it.slot().is_none() || it.host() != host))
+}
+
+/// Returns the part of a [`HostKey`] that stands for `host`.
+fn host_bits(host: ObjectId) -> io::Result<u32> {
+    let digest = Digest::of(host.to_string().as_bytes()).to_string();
+    u32::from_str_radix(&digest[..8], 16).map_err(io::Error::other)
+}
+
 /// Registers `host` with a new key and a slot of its own. That lets the host write again, so none of its
 /// earlier writers may be able to.
 pub(super) fn join(device: &dyn Reservations, host: ObjectId) -> io::Result<HostKey> {
-    let host = u32::from_str_radix(&Digest::of(host.to_string().as_bytes()).to_string()[..8], 16);
-    let host = host.map_err(io::Error::other)?;
+    let host = host_bits(host)?;
     let (mut first, mut keys) = (u64::from(host), device.keys()?);
     for _ in 0..JOIN_ATTEMPTS {
         let is_free = |keys: &BTreeSet<u64>, slot| {

@@ -186,8 +186,9 @@ impl SanRequest {
                 "device {id} is offered to guests; see `novacron host device list`"
             )));
         }
+        // An earlier attempt may have left this host's own key.
         let is_registered = !lun.keys()?.is_empty();
-        if is_registered && !is_confirmed {
+        if !is_confirmed && roster::has_other_users(lun, self.host)? {
             return Err(in_use());
         }
         if is_confirmed && lun.multipath_name().is_some() {
