@@ -30,6 +30,7 @@ use uuid::Uuid;
 
 use self::client::SanPool;
 use self::disk::SanDisk;
+pub(crate) use self::login::initiator;
 pub(super) use self::request::SanRequest;
 use self::request::{BASES, DRAFTS, SanAction, VolumeKey};
 use super::encrypted::PoolEncryption;

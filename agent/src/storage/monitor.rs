@@ -137,6 +137,7 @@ impl PoolWorker {
             let Some(report) = all.iter_mut().find(|it| it.id == pool.id) else { return false };
             let before = report.clone();
             change(report);
+            report.initiator = crate::backend::san::initiator(&pool.backend);
             report.space = report.space.filter(|_| pool.is_manager);
             report.removed.retain(|vm| pool.removals.iter().any(|removal| removal.vm == *vm));
             *report != before

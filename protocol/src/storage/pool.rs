@@ -599,13 +599,16 @@ pub struct PoolReport {
     pub space: Option<PoolSpace>,
     /// The VMs of [`DesiredPool::removals`] whose disks are removed.
     pub removed: Vec<VmId>,
+    /// Stands for the host's iSCSI initiator name or NVMe host ID, which no other host may have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initiator: Option<crate::Digest>,
 }
 
 impl PoolReport {
     /// Returns a report with only the health set.
     pub fn new(id: ObjectId, health: PoolHealth) -> Self {
-        let (message, token, locks, space, removed) = Default::default();
-        Self { id, health, message, token, locks, space, removed }
+        let (message, token, locks, space, removed, initiator) = Default::default();
+        Self { id, health, message, token, locks, space, removed, initiator }
     }
 }
 

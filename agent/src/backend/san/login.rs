@@ -10,8 +10,8 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use novacron_daemon::systemd;
-use novacron_protocol::LocalName;
 use novacron_protocol::storage::pool::{PoolBackend, PoolSecret};
+use novacron_protocol::{Digest, LocalName};
 use uuid::Uuid;
 
 use super::lun::{Lun, attribute, entries, multipathd};
@@ -27,6 +27,19 @@ const NVME_OPTIONS: &str = "transport=tcp,ctrl_loss_tmo=-1,fast_io_fail_tmo=5,re
 const NVME_CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of seconds to wait for the device of a new session or a new LUN.
 const SCAN_SECONDS: u32 = 10;
+
+/// Returns a digest of the name by which the target tells this host from the others.
+pub(crate) fn initiator(location: &PoolBackend) -> Option<Digest> {
+    let name = match location {
+        PoolBackend::Iscsi { .. } => attribute(Path::new("/etc/iscsi"), "initiatorname.iscsi")
+            .lines()
+            .find_map(|it| it.trim().strip_prefix("InitiatorName="))?
+            .to_owned(),
+        PoolBackend::NvmeTcp { .. } => attribute(Path::new("/etc/nvme"), "hostid"),
+        _ => return None,
+    };
+    (!name.is_empty()).then(|| Digest::of(name.to_lowercase().as_bytes()))
+}
 
 /// Returns the pool's device. Starts no program.
 pub(super) fn find(location: &PoolBackend) -> io::Result<Lun> {

@@ -8,6 +8,7 @@ use novacron_protocol::network::NetworkSpec;
 use novacron_protocol::storage::drive::DriveFault;
 use novacron_protocol::storage::encryption::{SiteEncryption, VmEncryption};
 use novacron_protocol::storage::missing::name_disks;
+use novacron_protocol::storage::pool::PoolHealth;
 use novacron_protocol::vm::{TargetState, VmState, VmStatus};
 use novacron_protocol::{Millis, UtcTime};
 
@@ -276,7 +277,11 @@ pub(super) fn pool_unhealthy(
     pool: &StoragePool,
 ) -> Option<String> {
     let Some(host) = state.failing_hosts(pool).next() else {
-        return pool.is_full().then(|| format!("the storage of {pool} is full"));
+        let conflict = state.pool_hosts(pool, PoolHealth::Ready).find_map(|host| {
+            Some(format!("{pool} cannot fence {host}: {}", state.initiator_conflict(pool, host)?))
+        });
+        return conflict
+            .or_else(|| pool.is_full().then(|| format!("the storage of {pool} is full")));
     };
     let (count, problem) = (state.failing_hosts(pool).count(), state.pool_problem(pool, host));
     Some(format!("{count} host(s) cannot use {pool}; {host}: {problem}"))

@@ -5,7 +5,7 @@
 
 use novacron_protocol::limits::{DISK_REMOVALS_MAX, VMS_MAX};
 use novacron_protocol::storage::pool::{
-    DesiredPassphrase, DesiredPool, PoolFeature, PoolHealth, PoolState,
+    DesiredPassphrase, DesiredPool, PoolBackend, PoolFeature, PoolHealth, PoolState,
 };
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{ByteCount, Name, ObjectId, VmId, VolumeId};
@@ -108,11 +108,31 @@ impl State {
         }
     }
 
+    /// Says so if the SAN of `pool` takes `host` for another connected host, as with two hosts from one image.
+    pub fn initiator_conflict(&self, pool: &StoragePool, host: &Host) -> Option<String> {
+        let initiator = |it: &Host| it.pool_report(pool.meta.id)?.initiator;
+        let own = initiator(host).filter(|_| host.is_connected())?;
+        let is_twin = |it: &&Host| it.meta.id != host.meta.id && initiator(it) == Some(own);
+        let name = match pool.spec.settings.backend {
+            PoolBackend::Iscsi { .. } => "name in /etc/iscsi/initiatorname.iscsi",
+            _ => "ID in /etc/nvme/hostid",
+        };
+        let other = [PoolHealth::Ready, PoolHealth::Pending]
+            .into_iter()
+            .flat_map(|health| self.pool_hosts(pool, health))
+            .chain(self.failing_hosts(pool))
+            .find(is_twin)?;
+        Some(format!("it has the same {name} as {other}; change one, and reboot that host"))
+    }
+
     /// Explains why `host` cannot use `pool`. The text can name paths and servers.
     pub fn pool_problem(&self, pool: &StoragePool, host: &Host) -> String {
         let Some(report) = host.pool_report(pool.meta.id) else {
             return "it has not checked the pool yet".to_owned();
         };
+        if let Some(conflict) = self.initiator_conflict(pool, host) {
+            return conflict;
+        }
         let owner = report.token.and_then(|token| self.pool_with_token(token));
         match (report.health, owner) {
             (_, Some(owner)) if owner.meta.id != pool.meta.id => {

@@ -249,6 +249,21 @@ fn restore_recovers_a_pool_that_was_made_again_and_ignores_its_predecessor() {
 }
 
 #[test]
+fn hosts_with_one_initiator_name_are_named_as_the_cause() {
+    let mut lab = cluster();
+    let report = |lab: &mut Fixture, n, initiator: &[u8]| {
+        lab.report_pool(host(n), "nfs", |it, _| it.initiator = Some(Digest::of(initiator)));
+    };
+    report(&mut lab, 1, b"image");
+    report(&mut lab, 2, b"own");
+    assert_eq!(firing_alerts(&mut lab), "");
+    report(&mut lab, 3, b"image");
+    let problem = lab.state.pool_problem(pool(&lab), lab.state.host(host(1)).unwrap());
+    assert!(problem.contains(&format!("as {};", lab.state.host(host(3)).unwrap())), "{problem}");
+    assert_eq!(firing_alerts(&mut lab), "pool-unhealthy");
+}
+
+#[test]
 fn passphrase_that_a_restore_brings_back_can_be_corrected_again() {
     let mut before = hosts();
     add_key(&mut before, 1);

@@ -62,6 +62,10 @@ pub(crate) async fn format(
         let hint = "check the pool's site and host labels";
         return Err(ApiError::new(ProblemCode::Conflict, detail).hint(hint));
     }
+    if let Some(conflict) = state.initiator_conflict(pool, host) {
+        let detail = format!("cannot format {pool} on {host}: {conflict}");
+        return Err(ApiError::new(ProblemCode::Conflict, detail));
+    }
     request.offered = host.offered_drives();
     request.encrypt |=
         backend.is_made_of_drives() && state.site_encryption(host) != SiteEncryption::Off;
