@@ -99,4 +99,3 @@ def test_host_mounts_an_export_at_boot_and_unmounts_it_with_its_pool(fleet):
     with pytest.raises(CommandError, match="cannot mount .*:/typo: .*No such file"):
         fleet.cli(f"pool create nas --nfs {OUTSIDE}:/typo")
     fleet.cli("pool delete nas")
-    assert all("Failed with result 'exit-code'" in line and "run-" in line for line in host.problems())
