@@ -4,6 +4,8 @@
 //! it by itself, because an initramfs lacks the udev rules that hide a guest's content.
 
 use std::io;
+use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -13,7 +15,9 @@ use serde::Deserialize;
 
 use super::engine::{self, Labels, PoolPassphrase, ThinEngine, ThinListing, ThinStep, ThinVolume};
 use super::luks::{LuksDrives, UNLOCKED};
+use super::naming::SUCCESSOR;
 use crate::backend::{guest_drives, helper};
+use crate::files;
 
 const TAG: &str = "novacron:";
 const OWNER_TAG: &str = "novacron:host=";
@@ -126,6 +130,54 @@ impl Lvm {
             listing.volumes.insert(name, ThinVolume { size, used, labels, is_active });
         }
         Ok(listing)
+    }
+
+    /// Lists the volumes under the names that LVM has for them.
+    fn list_volumes(&self) -> io::Result<ThinListing> {
+        let format = ["lvs", "--reportformat=json", "--binary", "--units=b", "--nosuffix", FIELDS];
+        let json = run(lvm(&format).arg(self.group.as_str()))
+            .map_err(|error| LuksDrives::of(&self.group).check_unlocked().err().unwrap_or(error))?;
+        self.parse(&json)
+    }
+
+    /// Returns the volumes whose successor cannot be renamed yet, because LVM 2.03.16 refuses that while a drive
+    /// is missing. Until the group is repaired, the successor is listed and linked under the volume's name.
+    fn awaiting_rename(&self, listing: &ThinListing) -> io::Result<Vec<String>> {
+        let replaced = listing.volumes.keys().filter_map(|it| it.strip_suffix(SUCCESSOR));
+        let gone = replaced.filter(|it| !listing.volumes.contains_key(*it));
+        let mut gone = Vec::from_iter(gone.map(str::to_owned));
+        let count = ["vgs", "--noheadings", "--options=vg_missing_pv_count", self.group.as_str()];
+        if !gone.is_empty() && run(&mut lvm(&count))?.trim() == "0" {
+            gone.clear();
+        }
+        Ok(gone)
+    }
+
+    /// Activates the pool and the volumes `names`.
+    fn activate(&self, names: &[String]) -> io::Result<()> {
+        let awaiting = self.awaiting_rename(&self.list_volumes()?)?;
+        let own_name = |name: &String| match awaiting.contains(name) {
+            true => format!("{name}{SUCCESSOR}"),
+            false => name.clone(),
+        };
+        let activate = |mode| {
+            let mut command = lvm(&["lvchange", "--activate=y", "--ignoreactivationskip", mode]);
+            run(command.arg(self.pool_path()).args(names.iter().map(|it| self.path(&own_name(it)))))
+        };
+        // LVM's mode `degraded` refuses a thin pool on a degraded array, however many drives remain.
+        activate("--activationmode=degraded").or_else(|error| {
+            let fields =
+                ["lvs", "--all", "--noheadings", "--options=lv_name,segtype,lv_health_status"];
+            match self.is_only_degraded(&run(lvm(&fields).arg(self.group.as_str()))?) {
+                true => activate("--activationmode=partial"),
+                false => Err(error),
+            }
+        })?;
+        names.iter().filter(|it| awaiting.contains(it)).try_for_each(|name| {
+            let link = self.device(name);
+            files::remove(Path::new(&link))?;
+            symlink(self.device(&own_name(name)), link)
+        })
     }
 
     /// Whether the pool lacks drives, but its arrays still have all data. Each line of `table` has the
@@ -248,10 +300,14 @@ impl ThinEngine for Lvm {
     }
 
     fn list(&self) -> io::Result<ThinListing> {
-        let format = ["lvs", "--reportformat=json", "--binary", "--units=b", "--nosuffix", FIELDS];
-        let json = run(lvm(&format).arg(self.group.as_str()))
-            .map_err(|error| LuksDrives::of(&self.group).check_unlocked().err().unwrap_or(error))?;
-        Ok(ThinListing { is_encrypted: self.is_encrypted()?, ..self.parse(&json)? })
+        let mut listing = self.list_volumes()?;
+        for name in self.awaiting_rename(&listing)? {
+            if let Some(mut volume) = listing.volumes.remove(&format!("{name}{SUCCESSOR}")) {
+                volume.is_active &= Path::new(&self.device(&name)).exists();
+                listing.volumes.insert(name, volume);
+            }
+        }
+        Ok(ThinListing { is_encrypted: self.is_encrypted()?, ..listing })
     }
 
     fn apply(&self, step: &ThinStep) -> io::Result<()> {
@@ -274,26 +330,7 @@ impl ThinEngine for Lvm {
                 run(&mut lvm(&["lvextend", "--size", &bytes(size), &self.path(name)]))
             }
             ThinStep::Remove(name) => run(&mut lvm(&["lvremove", "--yes", &self.path(name)])),
-            ThinStep::Activate(names) => {
-                let activate = |mode| {
-                    let mut command =
-                        lvm(&["lvchange", "--activate=y", "--ignoreactivationskip", mode]);
-                    run(command.arg(self.pool_path()).args(names.iter().map(|it| self.path(it))))
-                };
-                // LVM's mode `degraded` refuses a thin pool on a degraded array, however many drives remain.
-                activate("--activationmode=degraded").or_else(|error| {
-                    let fields = [
-                        "lvs",
-                        "--all",
-                        "--noheadings",
-                        "--options=lv_name,segtype,lv_health_status",
-                    ];
-                    match self.is_only_degraded(&run(lvm(&fields).arg(self.group.as_str()))?) {
-                        true => activate("--activationmode=partial"),
-                        false => Err(error),
-                    }
-                })
-            }
+            ThinStep::Activate(names) => return self.activate(names),
             ThinStep::Drbd { .. } => Err(io::ErrorKind::Unsupported.into()),
             ThinStep::SetOwner(owner) => {
                 let tag = format!("--addtag={OWNER_TAG}{owner}");
