@@ -261,6 +261,7 @@ impl DrbdResource {
         }
         let backing = self.backing();
         backing.point_to(volume)?;
+        limit_discards(&backing.path())?;
         edit_metadata(port, metadata, &["apply-al"])?;
         let fencing = match (is_replica, status.is_primary) {
             // With this policy, the copy counts as up to date only after it has met its peer.
@@ -384,6 +385,20 @@ impl DrbdResource {
     fn require(self) -> io::Result<DrbdStatus> {
         self.status()
             .ok_or_else(|| io::Error::other(format!("DRBD has no resource {}", self.name())))
+    }
+}
+
+/// Lowers the size of the largest discard of `device`. With the limit that Linux 6.1 gives thin volumes, its DRBD
+/// sends and allocates every empty block; see `findings/drbd-thin-discard-granularity.sh`.
+fn limit_discards(device: &Path) -> io::Result<()> {
+    let (queue, max) = (helper::sysfs_dir(device)?.join("queue"), ByteCount::gib(1).0);
+    let read = |name| -> io::Result<u64> {
+        fs::read_to_string(queue.join(name))?.trim().parse().map_err(io::Error::other)
+    };
+    // On drives without discards, any new limit would turn off those of the thin volume too.
+    match read("discard_max_bytes")? > max && read("discard_max_hw_bytes")? > 0 {
+        true => fs::write(queue.join("discard_max_bytes"), max.to_string()),
+        false => Ok(()),
     }
 }
 
