@@ -244,14 +244,25 @@ impl ThinEngine for Zfs {
             Redundancy::Parity => (Some("raidz1"), drives.len()),
             Redundancy::DoubleParity => (Some("raidz2"), drives.len()),
         };
-        let mut command = Command::new("zpool");
-        // Many drives with sectors of 4 KiB claim to have smaller ones.
-        command.args(["create", "-m", "none", "-o", "ashift=12", "-O", "compression=lz4"]);
-        command.args(encryption_options("-O", passphrase)).arg(self.zpool());
-        for group in drives.chunks(width) {
-            command.args(kind).args(group.iter().map(|(path, _)| stable_path(path)));
-        }
-        create(&mut command, passphrase)?;
+        let attempt = |force: Option<&str>| {
+            let mut command = Command::new("zpool");
+            // Many drives with sectors of 4 KiB claim to have smaller ones.
+            command.args(["create", "-m", "none", "-o", "ashift=12", "-O", "compression=lz4"]);
+            command.args(force).args(encryption_options("-O", passphrase)).arg(self.zpool());
+            for group in drives.chunks(width) {
+                command.args(kind).args(group.iter().map(|(path, _)| stable_path(path)));
+            }
+            create(&mut command, passphrase)
+        };
+        // A busy host can lack the devices of the partitions that `zpool` has just made. The drives then have
+        // its partition table, which the second attempt must overwrite.
+        attempt(None).or_else(|error| {
+            if !error.to_string().contains("currently unavailable") {
+                return Err(error);
+            }
+            let _ = helper::run("udev", Command::new("udevadm").args(["settle", "--timeout=30"]));
+            attempt(Some("-f"))
+        })?;
         zfs(&["create", "-p", &self.dataset]).map(drop)
     }
 
