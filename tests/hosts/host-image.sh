@@ -26,7 +26,7 @@ END
     # Only the clients of ipmitool, NUT and smartmontools are needed.
     for unit in ipmievd nut-monitor smartmontools; do ln -sf /dev/null "$root/etc/systemd/system/$unit.service"; done
     # Loading ZFS and the SAN clients slows down every boot. The tests that need them enable them again.
-    rm -f "$root"/etc/systemd/system/*.wants/{zfs.target,{open-iscsi,multipathd}.service,nvm*}
+    rm -f "$root"/etc/systemd/system/*.wants/{zfs.target,open-iscsi.service,multipathd.*,nvm*}
     rm -f "$dir/disk.raw"
     mkfs.ext4 -q -E lazy_itable_init=0 -d "$root" "$dir/disk.raw" 24G >&2
     cp "$0" "$dir/image.stamp"
