@@ -78,6 +78,19 @@ def test_random_operations_keep_the_data(fleet, pool):
         fleet.cli(f"vm create copy --image small --pool {pool} --replicate 1h")
 
 
+def test_volume_that_leaves_an_encrypted_pool_stays_encrypted(fleet):
+    if not fleet.is_encrypted:
+        pytest.skip("needs an encrypted pool")
+    fleet.create("db", ON_H1, 'disks = [{ name = "data", size = "4MiB", pool = "lvm" }]')
+    fleet.guest("db", f"echo moved-{MARKER} | dd of={DATA_DEVICE} conv=fsync")
+    fleet.cli("vm stop db --force")
+    fleet.cli("vm disk detach db data")
+    wait_for("the move", lambda: fleet.cli("volume move db-data --pool=- --host h1") or True)
+    [line] = fleet.hosts[0].run(f"grep -rlaF moved-{MARKER} --include='*.qcow2' /var/lib/novacron | xargs lsattr").splitlines()
+    assert "E" in line.split()[0], line
+    fleet.cli("volume delete db-data")
+
+
 def test_snapshots_stop_a_migration_that_would_lose_them(fleet):
     if len(fleet.hosts) == 1:
         pytest.skip("needs two hosts")
@@ -162,10 +175,10 @@ def test_full_pool_pauses_its_guest_until_there_is_space(fleet):
 
 def test_power_cut_with_a_lost_drive_keeps_the_data_and_activates_nothing_of_a_guest(fleet):
     [host, *_], pools = fleet.hosts, ["lvm", "zfs"] if fleet.has_zfs else ["lvm"]
-    # Each guest has a volume group and a RAID array of its own.
+    # Each guest has a volume group and a RAID array of its own. udev may still be at work on the loop devices, so they stay until the power cut.
     host.run("""cd /tmp; truncate -s 16M group array; a=$(losetup -f --show group); b=$(losetup -f --show array)
         vgcreate guest $a; lvcreate -l 1 guest; vgchange -an guest
-        mdadm --create /dev/md9 --run --level 1 -n 1 --force $b; mdadm --stop /dev/md9; losetup -d $a $b""")
+        mdadm --create /dev/md9 --run --level 1 -n 1 --force $b; mdadm --stop /dev/md9""")
     for pool in pools:
         disks = ", ".join(f'{{ name = "{name}", size = "16MiB", pool = "{pool}" }}' for name in ("group", "array"))
         fleet.create(pool, f"--pool {pool} {ON_H1}", f"disks = [{disks}]\n")
