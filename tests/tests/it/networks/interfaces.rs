@@ -84,8 +84,10 @@ mod long {
             shell("ip address delete 10.66.0.1/24 dev br0")?;
 
             cli(lab, "network create lan --bridge br0")?;
-            expect_refusal(lab, "host interface delete h1 br0", "a VM or network uses it")?;
+            expect_refusal(lab, "host interface delete h1 br0", "network lan uses it")?;
             cli(lab, "network delete lan")?;
+            ensure!(cli(lab, "host interface list h1")?.contains("br0"));
+            cli(lab, "host interface delete h1 br0")?;
             wait::for_true("the original configuration", LIMIT, || {
                 let after = shell(SNAPSHOT)?;
                 ensure!(after == before, "before:\n{before}\nafter:\n{after}");
