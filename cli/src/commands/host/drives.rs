@@ -57,9 +57,11 @@ fn content(drive: &Drive) -> Cell {
     match drive.signatures.as_deref() {
         _ if !drive.used_by.is_empty() => {
             // A pool's volumes have long names, and say nothing that the pool does not.
-            let is_named = |it: &&str| !it.contains(".novacron.");
-            let all = || drive.used_by.iter().map(String::as_str);
-            let users = Vec::from_iter(all().take(1).chain(all().skip(1).filter(is_named)));
+            let mut users = drive.used_by.clone();
+            let is_pool_volume = |name: &String| name.contains(".novacron.");
+            if !users.iter().all(is_pool_volume) {
+                users.retain(|name| !is_pool_volume(name));
+            }
             Cell::new(format!("in use: {}", users.join(", ")))
         }
         None => Cell::toned("unreadable", Tone::Warn),
