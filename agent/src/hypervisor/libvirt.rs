@@ -29,7 +29,7 @@ use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use connection::Connection;
 use copy::CopyPauses;
@@ -69,8 +69,6 @@ pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
 
 /// Where libvirt's system instance keeps the memory of saved guests.
 const SAVE_DIR: &str = "/var/lib/libvirt/qemu/save";
-/// Time after which disk counters are queried again although an earlier query still hangs.
-const DISK_QUERY_RETRY: Duration = Duration::from_secs(1800);
 
 /// How long a call waits for the KVM probe of another.
 const PROBE_WAIT: Duration = Duration::from_secs(120);
@@ -90,8 +88,6 @@ pub struct Libvirt {
     /// Held during the first probe. After a boot, every VM would otherwise start its own probe guest.
     probing: Mutex<()>,
     copy_pauses: CopyPauses,
-    /// When the unfinished query of disk counters began, if there is one.
-    disk_query: Mutex<Option<Instant>>,
     /// Limits how many shutdown requests to QEMU guest agents (`qemu-ga`) run at once.
     powering_off: guest_agent::PendingShutdowns,
 }
@@ -107,7 +103,6 @@ impl Libvirt {
             domain_type: Mutex::new(None),
             probing: Mutex::new(()),
             copy_pauses: CopyPauses::default(),
-            disk_query: Mutex::new(None),
             powering_off: Arc::default(),
         }
     }
@@ -279,18 +274,13 @@ impl Hypervisor for Libvirt {
 
     fn counters(&self) -> HypervisorResult<BTreeMap<VmId, VmCounters>> {
         self.call(|connection| {
-            // A query of a disk on hung storage occupies one of libvirtd's few workers. Repeating
-            // it would take one more for each such guest, until no VM could be managed.
-            let is_hung = self.disk_query.lock().is_some_and(|at| at.elapsed() < DISK_QUERY_RETRY);
-            let records = if is_hung {
-                connection.stats(false)?
-            } else {
-                *self.disk_query.lock() = Some(Instant::now());
-                let records = connection.stats(true);
-                *self.disk_query.lock() = None;
-                records?
+            let counters = |record: &StatsRecord| {
+                // A busy domain would delay the others, and one may stop between the calls.
+                let domain = record.was_idle().then(|| connection.domain(record.id));
+                let disks = domain.and_then(|domain| stats::disk_counters(&domain.ok()?).ok());
+                (record.id, VmCounters { disks: disks.unwrap_or_default(), ..record.counters() })
             };
-            Ok(records.iter().map(|record| (record.id, record.counters())).collect())
+            Ok(connection.stats()?.iter().map(counters).collect())
         })
     }
 

@@ -129,14 +129,14 @@ impl Connection {
         found.into_iter().map(count).collect()
     }
 
-    /// Returns the counters of all active domains, without waiting for busy ones.
-    pub(super) fn stats(&self, with_disks: bool) -> CallResult<Vec<StatsRecord>> {
+    /// Returns the counters of all active domains, without waiting for busy ones. Those of disks
+    /// come from [`stats::disk_counters`].
+    pub(super) fn stats(&self) -> CallResult<Vec<StatsRecord>> {
         let groups = sys::VIR_DOMAIN_STATS_STATE
             | sys::VIR_DOMAIN_STATS_CPU_TOTAL
             | sys::VIR_DOMAIN_STATS_VCPU
             | sys::VIR_DOMAIN_STATS_BALLOON
-            | sys::VIR_DOMAIN_STATS_INTERFACE
-            | if with_disks { sys::VIR_DOMAIN_STATS_BLOCK } else { 0 };
+            | sys::VIR_DOMAIN_STATS_INTERFACE;
         // libvirt 9.0 and 11.3 report libvirtd's own CPU time for a domain that is shut off.
         let active = sys::VIR_CONNECT_GET_ALL_DOMAINS_STATS_ACTIVE;
         let flags = active | sys::VIR_CONNECT_GET_ALL_DOMAINS_STATS_NOWAIT;

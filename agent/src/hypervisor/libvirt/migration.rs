@@ -27,7 +27,7 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
-use super::stats::for_each_number;
+use super::stats::{disk_counters, for_each_number};
 use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, network, ownership};
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskCopy, DiskLocation, StorageResult};
@@ -120,9 +120,7 @@ impl MigrationDriver for Libvirt {
     }
 
     fn written(&self, vm: VmId) -> HypervisorResult<ByteCount> {
-        let record =
-            self.call(|connection| connection.stats_of(vm, sys::VIR_DOMAIN_STATS_BLOCK))?;
-        let disks = record.ok_or(HypervisorError::NotFound)?.counters().disks;
+        let disks = self.call(|connection| disk_counters(&connection.domain(vm)?))?;
         Ok(ByteCount(disks.iter().filter_map(|disk| disk.written_bytes).sum()))
     }
 

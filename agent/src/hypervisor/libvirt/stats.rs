@@ -1,9 +1,9 @@
-//! Parses one domain's record from libvirt's bulk statistics.
+//! Reads one domain's statistics: its record from libvirt's bulk call, and its disk counters.
 
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
@@ -11,7 +11,11 @@ use novacron_agent_core::telemetry::{DiskCounters, NicCounters, VmCounters};
 use novacron_agent_core::{DomainInfo, DomainState, ShutoffReason};
 use novacron_protocol::{Bitrate, ByteCount, Timestamp, VmId};
 use uuid::Uuid;
+use virt::domain::Domain;
+use virt::error::Error;
 use virt::sys;
+
+use super::{CallError, CallResult, adjust};
 
 /// The domain statistics that the agent uses. Values that the driver omits are 0 or `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,8 +35,6 @@ pub(super) struct StatsRecord {
     guest_total_bytes: Option<u64>,
     /// The guest's `MemAvailable`.
     guest_usable_bytes: Option<u64>,
-    /// Disks by libvirt's index.
-    disks: BTreeMap<u32, DiskCounters>,
     nics: BTreeMap<u32, NicCounters>,
     dirty_mib_per_s: Option<u64>,
 }
@@ -49,7 +51,6 @@ impl StatsRecord {
             memory_max_bytes: None,
             guest_total_bytes: None,
             guest_usable_bytes: None,
-            disks: BTreeMap::new(),
             nics: BTreeMap::new(),
             dirty_mib_per_s: None,
         }
@@ -78,23 +79,9 @@ impl StatsRecord {
             _ => match split_indexed(name) {
                 Some(("vcpu", _, "time")) => add(&mut self.usage.cpu_time_ns),
                 Some(("vcpu", _, "delay")) => add(&mut self.usage.cpu_steal_ns),
-                Some(("block", index, field)) => self.take_disk(index, field, value),
                 Some(("net", index, field)) => self.take_nic(index, field, value),
                 _ => {}
             },
-        }
-    }
-
-    fn take_disk(&mut self, index: u32, field: &str, value: u64) {
-        let disk = self.disks.entry(index).or_default();
-        match field {
-            "rd.bytes" => disk.read_bytes = Some(value),
-            "wr.bytes" => disk.written_bytes = Some(value),
-            "rd.reqs" => disk.reads = Some(value),
-            "wr.reqs" => disk.writes = Some(value),
-            "rd.times" => disk.read_time_ns = Some(value),
-            "wr.times" => disk.write_time_ns = Some(value),
-            _ => {}
         }
     }
 
@@ -113,11 +100,9 @@ impl StatsRecord {
         }
     }
 
-    /// Stores one string of libvirt's domain statistics.
-    fn take_text(&mut self, name: &str, text: &str) {
-        if let Some(("block", index, "name")) = split_indexed(name) {
-            text.clone_into(&mut self.disks.entry(index).or_default().device);
-        }
+    /// Whether no other call was using the domain's monitor. libvirt omits the resident size otherwise.
+    pub(super) fn was_idle(&self) -> bool {
+        self.usage.memory_rss_bytes.is_some()
     }
 
     pub(super) fn domain(&self) -> DomainInfo {
@@ -182,14 +167,14 @@ impl StatsRecord {
             cpu_time_ns: self.usage.cpu_time_ns.or(self.process_time_ns),
             // The guest is not trusted to report a possible value.
             memory_used_bytes: used.filter(|used| Some(*used) <= self.memory_max_bytes),
-            disks: self.disks.values().cloned().collect(),
+            disks: Vec::new(),
             nics: self.nics.values().cloned().collect(),
             ..self.usage
         }
     }
 }
 
-/// Splits a name such as `block.0.rd.bytes` into its group, index and field.
+/// Splits a name such as `net.0.rx.bytes` into its group, index and field.
 fn split_indexed(name: &str) -> Option<(&str, u32, &str)> {
     let (group, rest) = name.split_once('.')?;
     let (index, field) = rest.split_once('.')?;
@@ -213,19 +198,52 @@ pub(super) unsafe fn read(record: sys::virDomainStatsRecordPtr) -> Option<StatsR
         record
     };
     let mut read = StatsRecord::new(VmId::from_uuid(Uuid::from_bytes(uuid)));
-    // SAFETY: the domain is alive, and a record has `nparams` parameters. A parameter with the
-    // string tag points to a NUL-terminated string.
+    // SAFETY: the domain is alive, and a record has `nparams` parameters.
     unsafe {
         read.domain_id = sys::virDomainGetID(record.dom);
-        for_each_parameter(record.params, record.nparams, |name, param| {
-            if let Some(value) = number(param) {
-                read.take(name, value);
-            } else if u32::try_from(param.type_) == Ok(sys::VIR_TYPED_PARAM_STRING) {
-                read.take_text(name, &CStr::from_ptr(param.value.s).to_string_lossy());
-            }
-        });
+        for_each_number(record.params, record.nparams, |name, value| read.take(name, value));
     }
     Some(read)
+}
+
+/// Returns the I/O counters of a running domain's disks, without touching their storage.
+///
+/// libvirt's bulk statistics also ask for each disk's allocation. QEMU answers that in its main
+/// loop, with a blocking read from an RBD image or an `fstat` on NFS, so the whole guest would
+/// freeze while the storage does not respond (`findings/qemu-rbd-query-reads.sh`).
+pub(super) fn disk_counters(domain: &Domain) -> CallResult<Vec<DiskCounters>> {
+    let xml = domain.xml_desc(0)?;
+    let loaded = adjust::disks(&xml).filter(|disk| disk.contains("<source "));
+    let targets = loaded.filter_map(|disk| adjust::attribute(disk, "target", "dev"));
+    targets.map(|target| counters_of_disk(domain, target)).collect()
+}
+
+fn counters_of_disk(domain: &Domain, target: &str) -> CallResult<DiskCounters> {
+    /// `REMOTE_DOMAIN_BLOCK_STATS_PARAMETERS_MAX` of libvirt's protocol.
+    const CAPACITY: u8 = 16;
+    let name = CString::new(target).map_err(|error| CallError::Refused(error.to_string()))?;
+    let mut disk = DiskCounters { device: target.to_owned(), ..DiskCounters::default() };
+    let mut take = |name: &str, value| match name {
+        "rd_bytes" => disk.read_bytes = Some(value),
+        "wr_bytes" => disk.written_bytes = Some(value),
+        "rd_operations" => disk.reads = Some(value),
+        "wr_operations" => disk.writes = Some(value),
+        "rd_total_times" => disk.read_time_ns = Some(value),
+        "wr_total_times" => disk.write_time_ns = Some(value),
+        _ => {}
+    };
+    // SAFETY: zeros are a valid parameter. libvirt fills at most `count` of them and stores how
+    // many it filled. They are all numbers, so nothing needs to be freed.
+    unsafe {
+        let mut params: [sys::virTypedParameter; CAPACITY as usize] = std::mem::zeroed();
+        let (params, mut count) = (params.as_mut_ptr(), i32::from(CAPACITY));
+        let domain = domain.as_ptr();
+        if sys::virDomainBlockStatsFlags(domain, name.as_ptr(), params, &raw mut count, 0) < 0 {
+            return Err(Error::last_error().into());
+        }
+        for_each_number(params, count, &mut take);
+    }
+    Ok(disk)
 }
 
 /// Passes the name and value of each numeric parameter to `take`.
@@ -238,33 +256,13 @@ pub(super) unsafe fn for_each_number(
     count: i32,
     mut take: impl FnMut(&str, u64),
 ) {
-    // SAFETY: the caller guarantees that the list is valid.
-    unsafe {
-        for_each_parameter(params, count, |name, param| {
-            if let Some(value) = number(param) {
-                take(name, value);
-            }
-        });
-    }
-}
-
-/// Passes each parameter and its name to `take`.
-///
-/// # Safety
-///
-/// `params` must point to `count` parameters from libvirt.
-unsafe fn for_each_parameter(
-    params: sys::virTypedParameterPtr,
-    count: i32,
-    mut take: impl FnMut(&str, &sys::virTypedParameter),
-) {
     for index in 0..usize::try_from(count).unwrap_or(0) {
         // SAFETY: `index` is within the list.
         let param = unsafe { &*params.add(index) };
         // SAFETY: libvirt's parameter names are NUL-terminated.
         let name = unsafe { CStr::from_ptr(param.field.as_ptr()) };
-        if let Ok(name) = name.to_str() {
-            take(name, param);
+        if let (Ok(name), Some(value)) = (name.to_str(), number(param)) {
+            take(name, value);
         }
     }
 }
@@ -296,16 +294,11 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_separate_and_omitted_counters_are_not_zero() {
-        let mut record =
-            record_of(&[("block.count", 2), ("block.1.wr.bytes", 3), ("net.1.rx.drop", 4)]);
-        record.take_text("block.0.name", "vda");
-        record.take_text("block.1.name", "vdc");
-        record.take_text("net.1.name", "vnet17");
-        let VmCounters { disks, nics, .. } = record.counters();
-        assert_eq!(disks[0], DiskCounters { device: "vda".into(), ..Default::default() });
-        assert_eq!((disks[1].device.as_str(), disks[1].written_bytes), ("vdc", Some(3)));
-        assert_eq!((nics[0].device.as_str(), nics[0].rx_drops), ("net1", Some(4)));
+    fn nics_are_numbered_and_omitted_counters_are_not_zero() {
+        let nics = record_of(&[("net.count", 2), ("net.1.rx.drop", 4)]).counters().nics;
+        let expected =
+            NicCounters { device: "net1".into(), rx_drops: Some(4), ..Default::default() };
+        assert_eq!(nics, [expected]);
     }
 
     #[test]
