@@ -34,7 +34,7 @@ use std::time::Duration;
 use connection::Connection;
 use copy::CopyPauses;
 pub(crate) use migration::targets_of;
-use novacron_agent_core::telemetry::VmCounters;
+use novacron_agent_core::telemetry::{DiskCounters, VmCounters};
 use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_daemon::trace;
 use novacron_protocol::host::HostNetworks;
@@ -45,7 +45,7 @@ use novacron_protocol::{ByteCount, Generation, LocalName, Name, VcpuCount, VmId}
 use parking_lot::Mutex;
 use stats::StatsRecord;
 use uuid::Uuid;
-use virt::domain::{DomainPausedReason, DomainStateReason};
+use virt::domain::{Domain, DomainPausedReason, DomainStateReason};
 use virt::enumutil::Enum;
 use virt::error::{Error, ErrorDomain, ErrorNumber};
 
@@ -225,6 +225,14 @@ fn why_no_kvm(connection: &Connection) -> CallResult<Option<HypervisorError>> {
     }
 }
 
+/// Returns the I/O counters of each disk of a running domain, except for empty drives.
+fn disk_counters(domain: &Domain) -> CallResult<Vec<DiskCounters>> {
+    let xml = domain.xml_desc(0)?;
+    let loaded = adjust::disks(&xml).filter(|disk| disk.contains("<source "));
+    let targets = loaded.filter_map(|disk| adjust::attribute(disk, "target", "dev"));
+    targets.map(|target| stats::counters_of_disk(domain, target)).collect()
+}
+
 impl Hypervisor for Libvirt {
     fn host_info(&self) -> HypervisorResult<HostInfo> {
         self.call(|connection| {
@@ -277,7 +285,7 @@ impl Hypervisor for Libvirt {
             let counters = |record: &StatsRecord| {
                 // A busy domain would delay the others, and one may stop between the calls.
                 let domain = record.was_idle().then(|| connection.domain(record.id));
-                let disks = domain.and_then(|domain| stats::disk_counters(&domain.ok()?).ok());
+                let disks = domain.and_then(|domain| disk_counters(&domain.ok()?).ok());
                 (record.id, VmCounters { disks: disks.unwrap_or_default(), ..record.counters() })
             };
             Ok(connection.stats()?.iter().map(counters).collect())

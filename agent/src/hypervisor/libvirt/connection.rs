@@ -130,7 +130,7 @@ impl Connection {
     }
 
     /// Returns the counters of all active domains, without waiting for busy ones. Those of disks
-    /// come from [`stats::disk_counters`].
+    /// come from [`stats::counters_of_disk`].
     pub(super) fn stats(&self) -> CallResult<Vec<StatsRecord>> {
         let groups = sys::VIR_DOMAIN_STATS_STATE
             | sys::VIR_DOMAIN_STATS_CPU_TOTAL

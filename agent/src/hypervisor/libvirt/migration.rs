@@ -27,8 +27,8 @@ use virt::sys;
 
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
-use super::stats::{disk_counters, for_each_number};
-use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, network, ownership};
+use super::stats::for_each_number;
+use super::{CallError, CallResult, Libvirt, PIDS_DIR, adjust, disk_counters, network, ownership};
 use crate::disk::progress::CopyObserver;
 use crate::disk::{DiskCopy, DiskLocation, StorageResult};
 use crate::hypervisor::domain_xml::source;

@@ -15,7 +15,7 @@ use virt::domain::Domain;
 use virt::error::Error;
 use virt::sys;
 
-use super::{CallError, CallResult, adjust};
+use super::{CallError, CallResult};
 
 /// The domain statistics that the agent uses. Values that the driver omits are 0 or `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -206,19 +206,12 @@ pub(super) unsafe fn read(record: sys::virDomainStatsRecordPtr) -> Option<StatsR
     Some(read)
 }
 
-/// Returns the I/O counters of a running domain's disks, without touching their storage.
+/// Returns the I/O counters of a running domain's disk, such as `vda`, without touching its storage.
 ///
 /// libvirt's bulk statistics also ask for each disk's allocation. QEMU answers that in its main
 /// loop, with a blocking read from an RBD image or an `fstat` on NFS, so the whole guest would
 /// freeze while the storage does not respond (`findings/qemu-rbd-query-reads.sh`).
-pub(super) fn disk_counters(domain: &Domain) -> CallResult<Vec<DiskCounters>> {
-    let xml = domain.xml_desc(0)?;
-    let loaded = adjust::disks(&xml).filter(|disk| disk.contains("<source "));
-    let targets = loaded.filter_map(|disk| adjust::attribute(disk, "target", "dev"));
-    targets.map(|target| counters_of_disk(domain, target)).collect()
-}
-
-fn counters_of_disk(domain: &Domain, target: &str) -> CallResult<DiskCounters> {
+pub(super) fn counters_of_disk(domain: &Domain, target: &str) -> CallResult<DiskCounters> {
     /// `REMOTE_DOMAIN_BLOCK_STATS_PARAMETERS_MAX` of libvirt's protocol.
     const CAPACITY: u8 = 16;
     let name = CString::new(target).map_err(|error| CallError::Refused(error.to_string()))?;
