@@ -32,6 +32,8 @@ osd_pool_default_size = 1
 osd_pool_default_pg_autoscale_mode = off
 osd_crush_chooseleaf_type = 0
 osd_client_watch_timeout = 10
+# Ceph 16.2.15 sometimes leaves a placement group laggy for good. With one OSD, no lease needs to expire.
+osd_pool_default_read_lease_ratio = 1000
 mgr_stats_period = 1
 mgr_initial_modules =
 [mgr]

@@ -9,7 +9,7 @@ mod integrations {
     use novacron_tests::lab::ceph::{ADDRESS, Ceph};
     use novacron_tests::lab::hypervisor::{self, Driver};
     use novacron_tests::lab::testing::{self, CpuLoad};
-    use novacron_tests::lab::{Lab, Plan, process};
+    use novacron_tests::lab::{Lab, Plan, guest, process};
     use novacron_tests::wait;
     use rustix::process::{Pid, Signal, kill_process};
 
@@ -21,7 +21,10 @@ mod integrations {
         testing::with_lab(plan, CpuLoad::High, |lab| {
             let ceph = Ceph::start(&lab.network.net, lab.dir())?;
             lab.fleet().import_with_disk("os", &lab.guest, "")?;
-            test(lab, &ceph)
+            test(lab, &ceph).with_context(|| {
+                let state = "timeout 30 ceph pg dump pgs_brief 2>&1; tail -n 20 ../ceph.log";
+                format!("Ceph's state:\n{}", ceph.shell(state).unwrap_or_default())
+            })
         })
     }
 
@@ -218,16 +221,29 @@ mod integrations {
             ensure!(leaks.is_empty(), "the key is in {leaks}");
 
             let pool_shows = |text: &str| {
-                wait::for_true(text, LIMIT, || Ok(run(lab, "pool show ceph")?.contains(text)))
+                wait::until(text, LIMIT, || {
+                    let shown = run(lab, "pool show ceph")?;
+                    ensure!(shown.contains(text), "{shown}");
+                    Ok(Some(()))
+                })
             };
             ceph.shell("kill -STOP $(cat osd.pid)")?;
+            shell(
+                lab,
+                &format!("({}; touch /done) >/dev/null 2>&1 &", write_script("vda", "late")),
+            )?;
             pool_shows("not respond")?;
+            // Only the guest's I/O waits, although its metrics have been read in the meantime.
+            let tick = || Ok::<_, anyhow::Error>(guest::newest_tick(&lab.fleet().console("db")?));
+            let before = tick()?;
+            wait::for_true("the guest to tick", LIMIT, || Ok(tick()? > before))?;
             run(lab, "vm create other --image os --memory 128MiB; vm delete other")?;
             ceph.shell("kill -CONT $(cat osd.pid); ceph osd pool set-quota vms max_bytes 1")?;
             pool_shows("full")?;
             fails(lab, "volume create more --size 8MiB --pool ceph", "pool ceph")?;
             ceph.shell("ceph osd pool set-quota vms max_bytes 0")?;
-            expect(lab, "vda", "kept")?;
+            shell(lab, "test -e /done")?;
+            expect(lab, "vda", "late")?;
             write(lab, "vda", "again")
         })
     }
