@@ -2,7 +2,7 @@
 
 import { test as base, expect, expectAccessible } from "./harness";
 import { FLEET_NAME, Fleet } from "./harness/fleet";
-import { BIN_DIR, labScript } from "./harness/process";
+import { BIN_DIR, labScript, runAsRoot } from "./harness/process";
 
 // A network service would give the VMs of the shared fleet a managed network.
 const test = base.extend({
@@ -18,6 +18,7 @@ const test = base.extend({
 
 test("a host gets a bridge, and reports why it cannot make another", { tag: "@long" }, async ({
   admin: page,
+  fleet,
 }) => {
   const field = (label: string) => page.getByLabel(label, { exact: true });
   const click = (name: string) => page.getByRole("button", { name, exact: true }).click();
@@ -33,5 +34,15 @@ test("a host gets a bridge, and reports why it cannot make another", { tag: "@lo
   await click("Edit interfaces");
   await field("Port").clear();
   await click("Apply");
-  await expect(page.getByRole("row", { name: /br7 bridge/ })).toBeVisible();
+  const bridge = page.getByRole("row", { name: /br7 bridge/ });
+  await expect(bridge).toBeVisible();
+
+  // The host keeps a bridge that has a port which the control plane does not know of.
+  const addPort = `ip -n nc-${fleet.name}-h1 link add guest0 master br7 type veth`;
+  await runAsRoot(addPort.split(" "));
+  await expect(fleet.cli("host interface delete h1 br7")).rejects.toThrow("guest0");
+  await expect(bridge).toContainText(/pending deletion/i);
+  expect(await fleet.cli("host interface list h1")).toContain("pending deletion");
+  await fleet.cli("host interface configure h1 br7 --bridge");
+  await expect(bridge).toContainText("Yes");
 });

@@ -136,6 +136,11 @@ function InterfacesDialog({ host, onClose }: HostDialogProps) {
 export function HostInterfaces({ host }: { host: Schema<"HostView"> }) {
   const { dialog, open, close } = useDialog();
   const { state = "ready", reason, applied = [], links = [] } = host.interfaces ?? {};
+  const management = (name: string) => {
+    if (!applied.some((it) => it.name === name)) return "No";
+    const isDeleted = host.spec.interfaces?.every((it) => it.name !== name);
+    return isDeleted ? <StateBadge state="pending deletion" tone="warn" /> : "Yes";
+  };
   const edit = (
     <Button
       small
@@ -171,7 +176,7 @@ export function HostInterfaces({ host }: { host: Schema<"HostView"> }) {
           {
             header: "Managed",
             secondary: true,
-            cell: ({ name }) => (applied.some((it) => it.name === name) ? "Yes" : "No"),
+            cell: ({ name }) => management(name),
           },
         ]}
       />
