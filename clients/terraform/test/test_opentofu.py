@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import time
 import tomllib
 from pathlib import Path
 
@@ -26,6 +27,8 @@ IMPORT_IDS = {
     "novacron_schedule.nightly": "shop/nightly",
 }
 IMAGE, VOLUME, VM = "novacron_image.debian", "novacron_volume.orders", "novacron_vm.db"
+#: A schedule that is not due during the test. A snapshot would stay in the trash, and keep its project from being deleted.
+CRON = f'"30 {(time.gmtime().tm_hour + 12) % 24} * * *"'
 
 
 class LossyProxy(http.server.BaseHTTPRequestHandler):
@@ -241,9 +244,9 @@ def safety():
     assert "would refuse this change now: disks.0.size: a disk cannot shrink" in tofu("plan")
     refused("a disk cannot shrink", "apply", "-auto-approve")
     edit('"1GiB"', '"3GiB"')
-    edit('"30 2 * * *"', '"30 25 * * *"')
+    edit(CRON, '"30 25 * * *"')
     refused('cron = "30 25 * * *"', "apply", "-auto-approve")
-    edit('"30 25 * * *"', '"30 2 * * *"')
+    edit('"30 25 * * *"', CRON)
     refused("Cannot read project shop", "plan", env=os.environ | {"NOVACRON_TOKEN": "wrong"})
     edit("ca_pem", "# ca_pem", "provider.tf")
     refused("not from the cluster's CA", "plan")
@@ -380,6 +383,7 @@ with cluster():
     shutil.copy(SOURCES / "example/main.tf", ".")
     # The guests ignore requests to shut down.
     edit("  cloud_init {", '  stop_timeout = "1s"\n  cloud_init {')
+    edit('"30 2 * * *"', CRON)
     run(SOURCES / "install.sh", PROVIDER)
     tofu("init")
     for part in [create, mistakes, drift, update, safety, new_image, reimport, extra, destroy]:
