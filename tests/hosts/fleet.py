@@ -188,7 +188,10 @@ class Fleet:
         for host in set(self.hosts) - Machine.powered:
             host.power_on()
             host.boot_id()
-        for vm in self.json("vm list") if self.context.exists() else []:
-            self.cli(f"vm delete {vm['name']}")
-        problems = [problem for host in self.hosts for problem in host.problems()]
+        try:
+            for vm in self.json("vm list") if self.context.exists() else []:
+                self.cli(f"vm delete {vm['name']}")
+        finally:
+            # This also saves the journals, which tell why a VM could not be deleted.
+            problems = [problem for host in self.hosts for problem in host.problems()]
         assert not problems, "\n".join(problems)
