@@ -207,7 +207,7 @@ class Machine:
         with self.file("journal").open("a") as log:
             print(journal, file=log)
             # Only these logs tell why a guest's QEMU has exited. Lines without a time are its command line.
-            print(self.run("grep -sE '^[0-9]{4}-|^qemu|^KVM' /var/log/libvirt/qemu/*.log | tail -n 40 || true"), file=log)
+            print(self.run("grep -sE '^[0-9]{4}-|^qemu|^KVM' /var/log/libvirt/qemu/*.log | grep -v 'novacron-probe\\|warning:' | tail -n 40 || true"), file=log)
         found = re.findall(r'^.*(?:apparmor="DENIED"|systemd\[1\]: .*(?:Failed with result|ordering cycle)).*', journal, re.M)
         return found + self.run("systemctl --failed --no-legend; systemctl reset-failed").splitlines()
 
