@@ -243,6 +243,8 @@ def test_reinstalled_host_keeps_its_old_disks_in_the_trash_and_takes_the_vm_back
     known = {it["id"] for it in fleet.json("trash list")}
     owner.reinstall()
     counter.restart()
+    # NovaCron is not installed yet. On this slow first boot, Debian's lvm2-monitor can time out waiting for dmeventd.
+    assert all("lvm2-monitor.service" in it for it in owner.problems())
     token = re.search(r"novacron-agent join (\S+)", fleet.cli(f"host replace {owner.name}"))[1]
     fleet.join(owner, '[reserve]\ndisk = "0MiB"', token=token)
     owner.run(wait_for("the hint", lambda: re.search("If it is gone, run: (.*)", fleet.cli("pool show fast")))[1])
