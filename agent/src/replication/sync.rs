@@ -4,6 +4,7 @@
 //! the guest's writes go on when [the rule](novacron_agent_core::host::SyncJob) allows it. The
 //! [sender](SyncSender) does everything that can take long: it opens the disks, connects them, and commits.
 
+mod precedence;
 mod sender;
 
 use std::collections::BTreeMap;

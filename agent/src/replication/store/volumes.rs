@@ -112,6 +112,12 @@ impl ReplicaStore {
         let Some(manifest) = self.manifest(vm)? else { return Ok(()) };
         let copies = self.attached_volumes(vm, &manifest)?;
         if has_peer_diverged && copies.iter().any(|(_, copy)| is_ahead(copy)) {
+            // A disk of the VM's host can fail at any time after it has sent the request.
+            let check_unused = || match copies.iter().any(|(_, copy)| is_relied_on(copy)) {
+                true => Err(StorageError::Unavailable("the VM runs from its replica".to_owned())),
+                false => Ok(()),
+            };
+            check_unused()?;
             tracing::error!(%vm, "the VM runs without writes that only its replica has; keeping that in the trash");
             let saved = |copy: &SyncDisk| format!("ahead.{}", copy.key.file);
             for (_, copy) in &copies {
@@ -125,9 +131,11 @@ impl ReplicaStore {
                 copies.iter().map(|(file, copy)| (file.clone(), saved(copy))),
             )?;
             // A new pair is not ahead, so the next attempt keeps no second copy.
-            copies
-                .iter()
-                .try_for_each(|(_, copy)| copy.set_checkpoint(true).and_then(|()| copy.end()))?;
+            for (_, copy) in &copies {
+                copy.set_checkpoint(true)?;
+                check_unused()?;
+                copy.end()?;
+            }
         }
         if copies.iter().any(|(_, copy)| state_of(copy) == Some(CopyState::Inconsistent)) {
             return Ok(());
@@ -235,7 +243,8 @@ fn state_of(copy: &SyncDisk) -> Option<CopyState> {
     copy.status().map(|it| it.disk)
 }
 
-/// A secondary marks a block as different only if it was written while the primary had no disk.
+/// A secondary marks a block as different if it was written while the primary had no disk. It also marks
+/// one that its own disk failed to write, which costs a needless copy in the trash.
 fn is_ahead(copy: &SyncDisk) -> bool {
     copy.status()
         .is_some_and(|it| it.disk >= CopyState::Consistent && it.out_of_sync > ByteCount::ZERO)

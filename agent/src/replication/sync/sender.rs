@@ -19,6 +19,7 @@ use novacron_transport::Session;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
+use super::precedence::Precedence;
 use super::{NOT_SET_UP, POLL, SyncReplicator, are_replicated, change_links, on_thread};
 use crate::backend::thin::{CopyState, DrbdStatus, LinkSettings, LinkState, LinkStep, SyncDisk};
 use crate::disk::StorageError;
@@ -114,9 +115,7 @@ impl SyncSender {
     /// Makes the disks ordinary ones again, once they need their replica no more.
     async fn stop(&mut self, job: &SyncJob) -> Result<(), SyncError> {
         let disks = self.shared.files.paired_disks(self.vm);
-        if statuses(&disks)
-            .any(|it| it.link == LinkState::Connected && it.disk != CopyState::UpToDate)
-        {
+        if disks.iter().any(depends_on_peer) {
             on_thread(move || disks.iter().try_for_each(|disk| disk.attach(false))).await?;
             return Err(SyncError::Resyncing);
         }
@@ -124,14 +123,19 @@ impl SyncSender {
             disks.iter().any(|it| it.status().is_none_or(|it| it.link != LinkState::Connected));
         if is_cut_off
             && self.shared.files.is_replica_ahead(self.vm)
-            && job.vm.target == TargetState::Running
+            && matches!(job.vm.target, TargetState::Running | TargetState::Paused)
         {
             return Err(failed(
                 "only the replica has the last writes; stop the VM to give them up",
             ));
         }
         if !job.is_offered && self.release(disks.clone()).await? {
-            on_thread(move || disks.iter().try_for_each(SyncDisk::end)).await?;
+            // The guest must not be led to a volume that has failed in the meantime.
+            let end = |disk: &SyncDisk| match depends_on_peer(disk) {
+                true => Err(StorageError::Unavailable("a disk has failed".to_owned())),
+                false => disk.end(),
+            };
+            on_thread(move || disks.iter().try_for_each(end)).await?;
             self.shared.files.set_replica_ahead(self.vm, false).map_err(failed)?;
         }
         Ok(())
@@ -281,8 +285,9 @@ impl SyncSender {
         let (host, address) =
             job.peer.ok_or_else(|| SyncError::Unreachable("there is none".to_owned()))?;
         let is_elsewhere = self.is_misconnected || self.peer.is_some_and(|it| it != host);
-        let is_lost =
-            |it: &DrbdStatus| it.peer_disk <= CopyState::Diskless || (is_elsewhere && !is_ahead);
+        let (vm, all) = (self.vm, Vec::from_iter(disks.iter().map(|(_, disk)| disk.clone())));
+        let precedence = Precedence::of(statuses(&all), is_ahead);
+        let is_lost = |it: &DrbdStatus| precedence.must_connect(it, is_elsewhere);
         let lost = disks
             .iter()
             .filter_map(|(file, disk)| Some((file, disk, disk.status().filter(is_lost)?)));
@@ -291,9 +296,8 @@ impl SyncSender {
             return Ok(());
         }
         self.committed = None;
-        let (vm, all) = (self.vm, Vec::from_iter(disks.iter().map(|(_, disk)| disk.clone())));
         let has_no_disk = statuses(&all).any(|it| it.disk == CopyState::Diskless);
-        if !is_ahead && !has_no_disk {
+        if matches!(precedence, Precedence::Local | Precedence::Newer) && !has_no_disk {
             let withdraw = move |core: &mut HostReconciler| {
                 core.handle_replica_outdated(vm);
                 core.sync_job(vm).is_some_and(|it| !it.is_offered)
@@ -304,8 +308,7 @@ impl SyncSender {
                 return Err(SyncError::Resyncing);
             }
         }
-        let has_diverged =
-            !is_ahead && statuses(&all).any(|it| it.is_primary && it.disk == CopyState::UpToDate);
+        let has_diverged = precedence == Precedence::Local;
         let session = self.dial(host, address).await?;
         if is_ahead && statuses(&all).all(|it| it.link != LinkState::Connected) {
             self.check_peer_has_replica(&session, &job.vm).await?;
@@ -330,6 +333,10 @@ impl SyncSender {
         let lost =
             Vec::from_iter(lost.into_iter().map(|(_, disk, status)| (disk.clone(), status.port)));
         let waiting = Vec::from_iter(lost.iter().map(|(disk, _)| disk.clone()));
+        // A disk may have failed during the calls above.
+        if Precedence::of(statuses(&all), is_ahead) != precedence {
+            return Err(SyncError::Resyncing);
+        }
         // An earlier attempt would meet the replica with the wrong secret.
         change_links(waiting.clone(), LinkStep::Disconnect).await?;
         let (addresses, timeout) = ((local, address.ip()), job.timeout.into());
@@ -527,6 +534,11 @@ impl SyncSender {
 
 fn statuses(disks: &[SyncDisk]) -> impl Iterator<Item = DrbdStatus> {
     disks.iter().filter_map(SyncDisk::status)
+}
+
+fn depends_on_peer(disk: &SyncDisk) -> bool {
+    disk.status()
+        .is_some_and(|it| it.link == LinkState::Connected && it.disk != CopyState::UpToDate)
 }
 
 fn refusal(response: CallResponse) -> SyncError {
