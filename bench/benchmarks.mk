@@ -105,6 +105,11 @@ bench-backup: ## Compare backup and restore with restic and borg (root); CASES=p
 		target/release/novacron-bench backup \
 		$(if $(CASES),--only $(CASES)) $(if $(QUICK),--size-mib 512)
 
+bench-rollout: ## Roll an image out to 1,000 simulated sites, and count its bytes on a real site's uplink (root); QUICK=1
+	@packaging/setup.sh build lab
+	$(BUILD_BENCH)
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench rollout $(if $(QUICK),--sites 100)
+
 bench-site: ## Measure how closely three hosts stay to their site's bandwidth cap (root)
 	@packaging/setup.sh build lab
 	$(BUILD_BENCH)

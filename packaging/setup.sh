@@ -33,7 +33,7 @@ LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-cli
      qemu-system-x86 qemu-utils ovmf swtpm-tools virtinst dnsmasq-base nftables conntrack
      wireguard-tools wireguard-go busybox-static cpio gzip iproute2 util-linux procps
      libguestfs0"
-TEST="curl e2fsprogs fdisk tpm2-tools mtools ntfs-3g python3-venv xfsprogs
+TEST="curl e2fsprogs fdisk git gpg gpg-agent tpm2-tools mtools ntfs-3g python3-venv xfsprogs
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign
       ipmitool nut-client nut-server openipmi openssl slapd ldap-utils squid-openssl"
 STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"

@@ -111,6 +111,7 @@ const VM: u8 = b'v';
 const COUNTS: u8 = b'c';
 const MIGRATION_OUTCOME: u8 = b'm';
 const OVERRIDE: u8 = b'o';
+const REBUILD: u8 = b'b';
 const REGISTER: u8 = b'r';
 const SITE_NOTES: &[u8] = b"site";
 const STORE: &str = "store";
@@ -242,6 +243,7 @@ impl JournalStore {
         put_changes(&mut batch, COUNTS, &persisted.counts, &next.counts)?;
         put_changes(&mut batch, MIGRATION_OUTCOME, &persisted.outcomes, &next.outcomes)?;
         put_changes(&mut batch, OVERRIDE, &persisted.overrides, &next.overrides)?;
+        put_changes(&mut batch, REBUILD, &persisted.rebuilds, &next.rebuilds)?;
         put_changes(&mut batch, REGISTER, &registers(persisted), &registers(next))?;
         if next.site.notes != persisted.site.notes {
             batch.insert(SITE_NOTES, record::encode(FORMAT, &next.site.notes)?);
@@ -349,6 +351,7 @@ fn load(
             }
             ([COUNTS, ..], Some(vm)) => _ = journal.counts.insert(vm, decode(dir, &value)?),
             ([OVERRIDE, ..], Some(vm)) => _ = journal.overrides.insert(vm, decode(dir, &value)?),
+            ([REBUILD, ..], Some(vm)) => _ = journal.rebuilds.insert(vm, decode(dir, &value)?),
             ([MIGRATION_OUTCOME, ..], Some(vm)) => {
                 journal.outcomes.insert(vm, decode(dir, &value)?);
             }
@@ -396,6 +399,9 @@ fn digest(journal: &JournalState, signed: &SignedDesiredSet) -> Result<Digest, C
     // A journal of release 0.2.0 has nothing about the site.
     if *journal.site != SiteState::default() {
         bytes.extend(codec::encode(&(&journal.site.registers, &journal.site.notes))?);
+    }
+    if !journal.rebuilds.is_empty() {
+        bytes.extend(codec::encode(&journal.rebuilds)?);
     }
     Ok(Digest::of(&bytes))
 }

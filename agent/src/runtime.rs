@@ -13,6 +13,7 @@ pub mod check;
 mod drift_check;
 mod event_loop;
 mod executor;
+mod health;
 mod input;
 mod io_retry;
 mod journal_writer;

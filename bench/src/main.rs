@@ -39,6 +39,8 @@ enum Benchmark {
     /// Measure control-plane memory, request latency, listing time and restart time with thousands
     /// of hosts
     Scale(scale::ScaleArguments),
+    /// Roll an image out to many sites, and compare a site's traffic with plain downloads
+    Rollout(scale::rollout::RolloutArguments),
     /// Compare placement and rebalancing with simple schedulers
     Scheduler(scheduler::SchedulerArguments),
     /// Measure the load time, size and idle traffic of the dashboard in Chromium
@@ -94,6 +96,7 @@ fn main() -> ExitCode {
         Benchmark::Fleet(arguments) => fleet::run(arguments),
         Benchmark::Consensus(arguments) => consensus::run(arguments),
         Benchmark::Scale(arguments) => scale::run(arguments),
+        Benchmark::Rollout(arguments) => scale::rollout::run(&arguments),
         Benchmark::Scheduler(arguments) => scheduler::run(&arguments),
         Benchmark::Dashboard => dashboard::run(),
         Benchmark::Disk => fleet::disk::run(),

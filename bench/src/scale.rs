@@ -8,6 +8,7 @@ mod lists;
 mod metrics;
 mod phases;
 mod records;
+pub(crate) mod rollout;
 
 use std::path::PathBuf;
 

@@ -2,6 +2,7 @@
 
 mod apply;
 mod backup;
+mod blueprint;
 pub(crate) mod capacity;
 pub(crate) mod cluster;
 pub(crate) mod federation;
@@ -88,6 +89,12 @@ enum Command {
     /// Manage sites: groups of hosts that keep running and fail over without the uplink
     #[command(subcommand)]
     Site(site::SiteCommand),
+    /// Apply the same manifests to many sites, and roll changes out in waves
+    #[command(subcommand)]
+    Blueprint(blueprint::BlueprintCommand),
+    /// Have the cluster follow the manifests in a Git branch
+    #[command(subcommand)]
+    Git(blueprint::git::GitCommand),
     /// Control automatic VM failover (high availability)
     #[command(subcommand)]
     Ha(cluster::ha::HaCommand),
@@ -275,6 +282,8 @@ impl Command {
         match self {
             Self::Vm(command) => vm::run(invocation, command),
             Self::Group(command) => group::run(invocation, command),
+            Self::Blueprint(command) => blueprint::run(invocation, command),
+            Self::Git(command) => blueprint::git::run(invocation, command),
             Self::Backup(command) => backup::run(invocation, command),
             Self::Repository(command) => backup::repository::run(invocation, command),
             Self::Schedule(command) => backup::schedule::run(invocation, command),

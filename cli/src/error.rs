@@ -94,6 +94,12 @@ fn one_line(text: &str) -> String {
     crate::sanitize::one_line(text.trim())
 }
 
+impl From<novacron_manifest::ManifestError> for CliError {
+    fn from(error: novacron_manifest::ManifestError) -> Self {
+        Self::new(error.to_string())
+    }
+}
+
 /// Converts an error from writing to stdout. Do not use this conversion for file errors, whose
 /// message should include the path.
 impl From<io::Error> for CliError {

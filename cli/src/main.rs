@@ -10,7 +10,6 @@ mod context;
 mod error;
 mod interrupt;
 mod invocation;
-mod manifest;
 mod output;
 mod prompt;
 mod resolve;

@@ -45,6 +45,8 @@ resource_views! {
     novacron_api::group::InstanceGroupView => "instance-group",
     novacron_api::federation::recovery::RecoveryPlanView => "recovery-plan",
     novacron_api::schedule::ScheduleView => "schedule",
+    novacron_api::blueprint::BlueprintView => "blueprint",
+    novacron_api::blueprint::GitSourceView => "git-source",
     novacron_api::network::SecurityGroupView => "security-group",
 }
 

@@ -35,6 +35,8 @@ pub(crate) use tunnel::tunnel_router;
 /// Builds the API router. Pass it to [`serve`].
 pub fn router(context: ApiContext) -> Router {
     let table = v1::routes();
-    let api = context::Api::new(context, table.kinds(), || openapi::document(&v1::routes()));
+    let router = |api| v1::routes().into_router().with_state(api);
+    let api =
+        context::Api::new(context, table.kinds(), || openapi::document(&v1::routes()), router);
     table.into_router().with_state(Arc::new(api))
 }

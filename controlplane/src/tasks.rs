@@ -3,7 +3,9 @@
 //! They are separate from the leader's event loop, so that slow work delays no lease or failover.
 
 pub mod alert;
+pub mod blueprint;
 pub mod forecast;
+pub mod git;
 pub mod group;
 pub mod key_rotation;
 pub mod maintenance;

@@ -23,7 +23,7 @@ Runs on every hypervisor host and manages its VMs through libvirt.
 %package controlplane
 Summary: A member of the NovaCron control plane
 Requires: systemd
-Recommends: novacron, qemu-img
+Recommends: git-core, gnupg2, novacron, openssh-clients, qemu-img
 
 %description controlplane
 Replicates the desired state of a fleet with Raft, decides where VMs run, and serves the admin API.

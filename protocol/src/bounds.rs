@@ -3,12 +3,14 @@
 
 use crate::backup::repository::{RepositoryLocation, RepositorySecrets, RepositorySettings};
 use crate::backup::restore::BootTest;
+use crate::blueprint::git::GitSourceSpec;
+use crate::blueprint::{BlueprintSpec, RolloutPolicy};
 use crate::capacity::WhatIfAddition;
 use crate::cluster::drill::{DrillFault, DrillResult, StartDrill};
 use crate::cluster::upgrade::{UpgradePackage, UpgradeRequest};
 use crate::federation::mapping::VmMappings;
 use crate::federation::recovery::{RecoveryPlanSpec, RecoveryStep};
-use crate::group::{AutoscalePolicy, HealthCheck, InstanceGroupSpec, RollingUpdate};
+use crate::group::{AutoscalePolicy, InstanceGroupSpec, RollingUpdate};
 use crate::identity::access::PermissionRule;
 use crate::identity::project::{ProjectSpec, Quota};
 use crate::metrics::alert::{ALERT_TEXT_LEN_MAX, AlertRuleSpec, ReceiverTarget, SilenceSpec};
@@ -31,8 +33,8 @@ use crate::storage::replica::Replication;
 use crate::types::bound::{Bound, Limited, between, line};
 use crate::vm::guest_access::{GuestCommand, GuestFileChunk};
 use crate::vm::{
-    CdDrive, CloudInit, CpuTopology, DataDisk, DiskOptions, IoLimits, Nic, RecoveryPointObjective,
-    StopTimeout, VmSpec,
+    CdDrive, CloudInit, CpuTopology, DataDisk, DiskOptions, HealthCheck, IoLimits, Nic,
+    RecoveryPointObjective, StopTimeout, VmSpec,
 };
 use crate::wire::local::StopVm;
 use crate::{Bitrate, ByteCount, Millis, limits};
@@ -62,7 +64,7 @@ crate::bounds! {
         description: line(0, limits::TEXT_LEN_MAX),
     } parsed {
         on_disconnect: syntax::ANY.pattern(syntax::ON_DISCONNECT),
-    } nested [topology, root, disks, cdroms, networks, cloud_init, placement, dedicated];
+    } nested [topology, root, disks, cdroms, networks, cloud_init, placement, dedicated, health];
     CpuTopology { cores: between(1, limits::VCPUS_MAX), threads: between(1, limits::VCPUS_MAX) };
     DiskOptions { slot: between(0, limits::DRIVE_SLOT_MAX), pci_slot: between(1, limits::PCI_SLOT_MAX) } nested [limits];
     DataDisk {
@@ -289,6 +291,25 @@ crate::bounds! {
         delay_ms in DegradeLink: between(0, limits::DRILL_DELAY_MAX),
     };
     DrillResult { reason: line(1, limits::TEXT_LEN_MAX) };
+    BlueprintSpec {
+        description: line(0, limits::TEXT_LEN_MAX),
+        files: between(1, limits::TEMPLATES_MAX),
+        commit: line(1, 64),
+    } nested [rollout];
+    RolloutPolicy {
+        waves: between(1, 100),
+        observe_s: between(0, DAY_S),
+        timeout_s: between(10, DAY_S),
+    } each { waves: between(1, 100) };
+    GitSourceSpec {
+        url: line(1, limits::TEXT_LEN_MAX),
+        branch: line(1, 255),
+        path: line(0, 255),
+        interval_s: between(1, DAY_S),
+        known_hosts: between(0, 8 << 10),
+        ca_certificates: between(0, 16 << 10),
+        signers: between(0, 16),
+    } each { signers: between(1, 8 << 10) };
     UpgradeRequest {
         packages: between(0, 4),
         waves: between(1, 100),

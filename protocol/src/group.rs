@@ -3,9 +3,8 @@
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
 
-use crate::limits::TEXT_LEN_MAX;
 use crate::scheduling::rules::{FailureDomain, SpreadRule};
-use crate::vm::VmSpec;
+use crate::vm::{HealthCheck, VmSpec};
 use crate::{Bounded as _, Labels, Name, SpecError, UtcTime};
 
 /// The label that holds the name of an instance's group. Setting it adds no VM to a group.
@@ -41,27 +40,6 @@ pub struct GroupSpread {
     /// Whether an instance stays pending if placing it would make two domains differ by two.
     #[serde(default)]
     pub hard: bool,
-}
-
-/// An instance passes its health check while it runs and `command`, if set, succeeds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct HealthCheck {
-    /// Program and arguments that the guest agent runs every 10 s. It must exit with 0 within 5 s.
-    pub command: Vec<String>,
-    /// Seconds for which an instance must pass to become healthy.
-    pub ready_after_s: u32,
-    /// Seconds for which an instance must fail, or be unreachable, to be replaced.
-    pub unhealthy_after_s: u32,
-    /// Seconds for which a new instance may fail. Doubles after each of up to six failed starts.
-    pub startup_timeout_s: u32,
-}
-
-impl Default for HealthCheck {
-    fn default() -> Self {
-        let command = Vec::new();
-        Self { command, ready_after_s: 10, unhealthy_after_s: 120, startup_timeout_s: 600 }
-    }
 }
 
 /// Limits on the replacement of instances. At least one must be above zero.
@@ -211,8 +189,7 @@ impl InstanceGroupSpec {
 
     /// Lists the paths and messages of settings that a group cannot have.
     fn conflicts(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let (vm, command) = (&self.template, &self.health.command);
-        let is_long_command = command.iter().map(String::len).sum::<usize>() > TEXT_LEN_MAX;
+        let vm = &self.template;
         let is_inverted = self.autoscale.is_some_and(|policy| policy.max < policy.min);
         let has_mac = vm.networks.iter().any(|nic| nic.mac.is_some());
         let has_ip = vm.networks.iter().any(|nic| !nic.addresses.is_empty());
@@ -227,10 +204,12 @@ impl InstanceGroupSpec {
             (has_hostname, "template/cloud_init/hostname", "cannot be shared by all instances"),
             (vm.delete_protection, "template/delete_protection", "must be set per instance"),
             (cannot_update, "update", "needs a max_surge or max_unavailable above 0"),
-            (is_long_command, "health/command", "must total at most 1 KiB"),
+            (vm.health.is_some(), "template/health", "must be given as the group's `health`"),
             (is_inverted, "autoscale/max", "must be at least `min`"),
         ];
-        all.into_iter().filter_map(|(applies, field, message)| applies.then_some((field, message)))
+        let conflicts =
+            all.into_iter().filter(|it| it.0).map(|(_, field, message)| (field, message));
+        conflicts.chain(self.health.command_error().map(|message| ("health/command", message)))
     }
 }
 

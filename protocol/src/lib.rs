@@ -5,6 +5,7 @@
 //! every list, name and frame has a bound in [`limits`].
 
 pub mod backup;
+pub mod blueprint;
 pub mod bounds;
 pub mod capacity;
 pub mod cluster;

@@ -54,6 +54,8 @@ pub const RUN_REPORTS_MAX: usize = 32;
 pub const RULES_MAX: usize = 8;
 /// Maximum length of the error message of a restore, in bytes.
 pub const RESTORE_ERROR_LEN_MAX: usize = 400;
+/// Maximum length of a host's reason for a failed health check, download or rebuild, in bytes.
+pub const SHORT_REASON_LEN_MAX: usize = 200;
 /// Maximum number of characters in the console text that a boot test waits for.
 pub const BOOT_TEST_TEXT_LEN_MAX: usize = 128;
 /// Maximum time that a guest gets to pass a boot test.
@@ -372,6 +374,20 @@ pub const EXPORTS_PER_HOST_MAX: usize = 2;
 pub const DESIRED_SITE_BYTES_MAX: u64 = 512 << 10;
 /// Maximum number of sites.
 pub const SITES_MAX: usize = 5_000;
+/// Maximum number of blueprints, and of Git sources.
+pub const BLUEPRINTS_MAX: usize = 200;
+/// Maximum number of templates in a blueprint.
+pub const TEMPLATES_MAX: usize = 64;
+/// Maximum length of a template's file name, in bytes.
+pub const TEMPLATE_NAME_LEN_MAX: usize = 128;
+/// Maximum size of a blueprint's templates as JSON. They must fit into one Raft entry.
+pub const TEMPLATES_BYTES_MAX: usize = 128 << 10;
+/// Maximum total size of the names and values of the variables of a blueprint or site.
+pub const VARIABLES_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of resources that a blueprint makes for one site.
+pub const BLUEPRINT_RESOURCES_MAX: usize = 128;
+/// Maximum number of images that one revision of a blueprint uses in all its sites.
+pub const BLUEPRINT_IMAGES_MAX: usize = 1_000;
 /// Maximum number of managed networks, of storage pools, and of credentials, in all sites together.
 pub const SITE_OBJECTS_MAX: usize = 20_000;
 /// Maximum number of credentials of one site.

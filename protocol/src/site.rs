@@ -6,15 +6,18 @@ pub mod register;
 pub mod status;
 pub mod transfer;
 
+use std::collections::BTreeMap;
+
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
+use crate::blueprint::{VariableValue, variables_error};
 use crate::encoding::tagged::is_default;
 use crate::network::Cidr;
 use crate::power::UpsSettings;
 use crate::scheduling::rebalance::DailyWindow;
 use crate::storage::encryption::SiteEncryption;
-use crate::{Bounded as _, Labels, Millis, Timestamp};
+use crate::{Bounded as _, Labels, Millis, Name, Timestamp};
 
 /// The site of the hosts that have no other.
 pub const DEFAULT_SITE: &str = "default";
@@ -28,7 +31,7 @@ pub struct SiteSpec {
     pub description: String,
     /// IANA time zone of the maintenance windows and bandwidth caps. The default is `UTC`.
     pub time_zone: String,
-    /// Local times of day in which upgrades and automatic rebalancing may disturb the site's hosts.
+    /// Local times of day in which upgrades, rollouts and automatic rebalancing may disturb the site.
     /// Empty allows any time.
     pub maintenance_windows: Vec<DailyWindow>,
     /// Bandwidth caps of the uplink, such as `mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s`. They
@@ -50,6 +53,9 @@ pub struct SiteSpec {
     /// The subnet for replication between those of the site's hosts that have an address in it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication_network: Option<Cidr>,
+    /// What the templates of blueprints read as `vars.NAME` for this site.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub variables: BTreeMap<String, VariableValue>,
 }
 
 /// How long a site waits before it fails over.
@@ -77,6 +83,7 @@ impl Default for SiteSpec {
             encryption: SiteEncryption::Off,
             migration_network: None,
             replication_network: None,
+            variables: BTreeMap::new(),
         }
     }
 }
@@ -90,7 +97,8 @@ impl Default for FailoverTimers {
 impl SiteSpec {
     /// Returns the first invalid field and the reason. The syntax of `link_caps` is not checked.
     pub fn error(&self) -> Option<(String, String)> {
-        self.first_breach().or_else(|| {
+        let variables = || Some(("variables".to_owned(), variables_error(&self.variables)?));
+        self.first_breach().or_else(variables).or_else(|| {
             let reason = "must be an IANA time zone, such as Europe/Berlin or UTC";
             zone(&self.time_zone).is_none().then(|| ("time_zone".to_owned(), reason.to_owned()))
         })
@@ -106,6 +114,13 @@ impl SiteSpec {
 }
 
 impl Labels {
+    /// Whether the site with `name` and `labels` matches these labels as a selector.
+    pub fn selects_site(&self, name: &Name, labels: &Self) -> bool {
+        let value_of =
+            |key: &str| (key == SITE_LABEL).then_some(name.as_str()).or(labels.value(key));
+        self.iter().all(|(key, value)| value_of(key) == Some(value))
+    }
+
     /// Like [`Self::first_missing_in`], for the labels of a host. A host without the label `site` is
     /// in the default site.
     pub fn first_missing_on_host(&self, host: &Self) -> Option<(&str, &str)> {

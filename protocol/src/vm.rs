@@ -13,9 +13,11 @@ mod console;
 mod device;
 mod guest;
 pub mod guest_access;
+mod health;
 mod pin;
 mod platform;
 mod policy;
+pub mod rebuild;
 mod spec;
 pub mod unmanaged;
 
@@ -26,6 +28,7 @@ pub use device::{
     serial_of,
 };
 pub use guest::GuestIdentity;
+pub use health::{GuestHealth, HealthCheck};
 pub use pin::{CPU_MODES, CpuFeatures, HardwareVersion, PlatformPin};
 pub use platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,

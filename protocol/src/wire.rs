@@ -27,6 +27,7 @@ pub mod federation;
 pub mod hello;
 pub mod join;
 pub mod join_token;
+pub mod journal;
 pub mod local;
 pub mod member;
 pub mod raft;

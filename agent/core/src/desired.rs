@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::vm::rebuild::RebuildProgress;
 use novacron_protocol::vm::{LocalOverride, OneShotAction, OneShotKind};
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm};
 use novacron_protocol::{Generation, VmId};
@@ -53,6 +54,8 @@ pub struct JournalState {
     /// Active local overrides: power states requested on this host instead of through the control
     /// plane.
     pub overrides: BTreeMap<VmId, LocalOverride>,
+    /// The rebuilds that have been ordered, and are no longer pending.
+    pub rebuilds: BTreeMap<VmId, RebuildProgress>,
     pub site: Arc<SiteState>,
 }
 
@@ -107,6 +110,7 @@ pub struct JournalUpdate {
     pub counts: BTreeMap<VmId, VmProgress>,
     pub outcomes: BTreeMap<VmId, MigrationOutcome>,
     pub overrides: BTreeMap<VmId, LocalOverride>,
+    pub rebuilds: BTreeMap<VmId, RebuildProgress>,
     /// The new state of the site, if it changed.
     pub site: Option<Arc<SiteState>>,
 }
@@ -117,6 +121,7 @@ impl JournalState {
         self.counts.extend(&change.counts);
         self.outcomes.extend(change.outcomes.clone());
         self.overrides.extend(&change.overrides);
+        self.rebuilds.extend(change.rebuilds.clone());
         if let Some(site) = &change.site {
             self.site = Arc::clone(site);
         }
@@ -127,6 +132,7 @@ impl JournalState {
         }
         let desired = &self.desired;
         self.overrides.retain(|vm, local_override| override_applies(desired, *vm, local_override));
+        self.rebuilds.retain(|vm, progress| is_ordered(desired, *vm, progress));
     }
 }
 
@@ -170,6 +176,11 @@ pub fn validate_set(
 /// It expires when the control plane sends a new revision of the VM's desired state.
 pub(crate) fn override_applies(set: &DesiredSet, vm: VmId, local_override: &LocalOverride) -> bool {
     assigned_vm(set, vm).is_some_and(|vm| vm.revision == local_override.revision)
+}
+
+/// Returns whether `set` still has the order for the rebuild of `vm` that `progress` is about.
+pub(crate) fn is_ordered(set: &DesiredSet, vm: VmId, progress: &RebuildProgress) -> bool {
+    assigned_vm(set, vm).and_then(|vm| vm.rebuild.as_ref()).is_some_and(|it| it.id == progress.id)
 }
 
 /// Returns whether the sorted `set` contains `vm`.

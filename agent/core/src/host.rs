@@ -14,6 +14,7 @@ use std::time::Duration;
 use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::vm::rebuild::{ImageDownload, RebuildProgress};
 use novacron_protocol::vm::{LocalOverride, StopMode, TargetState, VmState};
 use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::wire::desired::{DesiredSet, DesiredVm, ObservedVm};
@@ -21,7 +22,7 @@ use novacron_protocol::wire::site::SiteReport;
 use novacron_protocol::{Digest, Generation, HostId, VmId};
 
 use crate::desired::{
-    Acceptance, DesiredRejection, JournalState, JournalUpdate, VmProgress, contains_vm,
+    Acceptance, DesiredRejection, JournalState, JournalUpdate, VmProgress, contains_vm, is_ordered,
     override_applies, validate_set,
 };
 use crate::site::{SiteMember, SiteOptions};
@@ -30,6 +31,7 @@ use crate::vm::transition::VmPhase;
 use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmTask};
 
 mod copies;
+mod guests;
 mod lease;
 mod local_restore;
 mod poll;
@@ -74,7 +76,7 @@ pub enum HostAction {
 pub struct HostReconciler {
     /// The VMs assigned to this host and their desired states, as saved in the journal.
     assigned: Arc<DesiredSet>,
-    /// `assigned`, after the takeovers of which it does not know.
+    /// `assigned`, after the takeovers and rebuilds of which it does not know.
     desired: Arc<DesiredSet>,
     /// Newer VM assignments from the control plane. They replace `assigned` after they are written
     /// to the journal.
@@ -82,6 +84,9 @@ pub struct HostReconciler {
     vms: BTreeMap<VmId, ManagedVm>,
     /// Power states requested on this host (local overrides) that are already in the journal.
     overrides: BTreeMap<VmId, LocalOverride>,
+    /// The journaled phases of rebuilds.
+    rebuilds: BTreeMap<VmId, RebuildProgress>,
+    downloads: Vec<ImageDownload>,
     /// Changes queued for the next journal write.
     unwritten: JournalUpdate,
     writing: Option<JournalUpdate>,
@@ -156,6 +161,8 @@ impl HostReconciler {
             incoming: None,
             vms: BTreeMap::new(),
             overrides: journal.overrides,
+            rebuilds: journal.rebuilds,
+            downloads: Vec::new(),
             unwritten: JournalUpdate::default(),
             writing: None,
             poller: HypervisorPoller::new(now),
@@ -280,7 +287,8 @@ impl HostReconciler {
     pub fn handle_persisted(&mut self, now: Duration) {
         self.handle_now(now);
         let Some(written) = self.writing.take() else { return };
-        let mut has_changed = !written.overrides.is_empty();
+        let mut has_changed = !written.overrides.is_empty() || !written.rebuilds.is_empty();
+        self.rebuilds.extend(written.rebuilds);
         self.overrides.extend(written.overrides);
         let takeovers = self.site.takeovers().clone();
         self.site.handle_stored();
@@ -464,6 +472,12 @@ impl HostReconciler {
             if let Some(outcome) = entry.reconciler.poll_migration_outcome() {
                 self.unwritten.outcomes.insert(*vm, outcome);
             }
+            // The control plane may have cancelled an order that is known only from the journal.
+            if self.hold_until.is_none()
+                && let Some(progress) = entry.reconciler.poll_rebuild(self.poller.now())
+            {
+                self.unwritten.rebuilds.insert(*vm, progress);
+            }
         }
         self.step_site();
         if self.writing.is_none() {
@@ -503,6 +517,7 @@ impl HostReconciler {
         let listed = self.vms.iter().filter(|(vm, _)| !self.strays.removals.contains_key(*vm));
         let vms = listed.map(|(_, entry)| ObservedVm {
             restore: entry.restore.clone(),
+            next_image: self.next_image_download(entry.reconciler.desired()),
             ..entry.reconciler.observed()
         });
         let overrides = self.overrides.iter().map(|(vm, local_override)| (*vm, *local_override));
@@ -627,7 +642,7 @@ impl HostReconciler {
             .chain(incoming)
             .chain(&self.desired.standby)
             .filter(|vm| vm.target != TargetState::Absent)
-            .flat_map(DesiredVm::images)
+            .flat_map(DesiredVm::wanted_images)
             .flat_map(|boot| boot.files.iter().map(|file| file.digest))
             .collect();
         digests.sort_unstable();
@@ -638,6 +653,7 @@ impl HostReconciler {
     /// Adopts a desired set that is in the journal.
     fn assign(&mut self, assigned: Arc<DesiredSet>) {
         self.site.handle_assigned(Arc::clone(&assigned));
+        self.rebuilds.retain(|vm, progress| is_ordered(&assigned, *vm, progress));
         self.assigned = assigned;
     }
 

@@ -22,10 +22,12 @@ mod domain;
 mod drift;
 mod goal;
 mod handover;
+mod health;
 mod host_shutdown;
 mod local_restore;
 mod migration;
 mod progress;
+mod rebuild;
 mod report;
 mod retry;
 mod scheduled;
@@ -43,6 +45,8 @@ pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
 pub use handover::DestinationReadiness;
 use handover::Handover;
+pub use health::HealthProbe;
+use health::HealthTracker;
 use host_shutdown::HostShutdownStep;
 pub use local_restore::RestoreRejection;
 use novacron_protocol::Generation;
@@ -50,6 +54,8 @@ use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::{OneShotAction, OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
+use rebuild::RebuildTracker;
+pub(crate) use retry::shorten_reason;
 use retry::{
     CRASHED_BACKOFF, FAILED_BACKOFF, RetryKind, RetryState, WAITING_BACKOFF, truncate_reason,
 };
@@ -126,6 +132,8 @@ pub struct VmReconciler {
     /// Whether the last shutdown in this revision timed out, so that the guest was forced off.
     forced_off: bool,
     addresses: AddressTracker,
+    health: HealthTracker,
+    rebuild: RebuildTracker,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -202,6 +210,8 @@ impl VmReconciler {
             drift_message: String::new(),
             forced_off: false,
             addresses: AddressTracker::default(),
+            health: HealthTracker::default(),
+            rebuild: RebuildTracker::default(),
         }
     }
 
@@ -233,6 +243,10 @@ impl VmReconciler {
         }
         self.handle_migration_role(&desired.migration_role);
         self.drift.handle_desired(&self.desired, &desired);
+        self.follow_rebuild(&desired);
+        if desired.spec.health != self.desired.spec.health {
+            self.health.restart();
+        }
         self.desired = desired;
         if self.state == VmPhase::Starting {
             // Recompute the reported state. A starting VM is reported as stopping if its target
@@ -358,6 +372,7 @@ impl VmReconciler {
         }
         if self.state != before
             && was_at_rest
+            && !self.desired.is_rebuilding()
             && self.hold.is_none()
             && self.host_shutdown.is_none()
         {
@@ -397,6 +412,10 @@ impl VmReconciler {
         if step == Some(VmStep::Define) && outcome == TaskOutcome::Done {
             self.counts.defined = self.defining;
             self.drift_message.clear();
+        }
+        let lacks_disks = matches!(outcome, TaskOutcome::DisksMissing { .. });
+        if step == Some(VmStep::Prepare) && (outcome == TaskOutcome::Done || lacks_disks) {
+            self.handle_root_prepared(lacks_disks);
         }
         let is_part_of_migration = match step {
             Some(VmStep::Prepare | VmStep::Define) => self.goal() == VmGoal::MigrateCold,
@@ -491,8 +510,12 @@ impl VmReconciler {
     pub fn poll_task(&mut self) -> Option<VmTask> {
         let backing_off = self.retry.as_ref().is_some_and(|retry| retry.until.is_some());
         let waits = self.is_journaling() || self.handover.is_waiting() || self.drift.is_pending();
+        let waits = waits || self.awaits_rebuild_phase();
         if self.unlisted || waits || backing_off || self.state.is_busy() {
             return None;
+        }
+        if let Some(commit) = self.begin_commit() {
+            return Some(commit);
         }
         if self.must_move_first() {
             return self.begin_move();
@@ -512,7 +535,10 @@ impl VmReconciler {
             && self.shutdown.as_mut().is_some_and(ShutdownTimer::poll_repeat);
         let (next, step) = match VmPhase::On.towards(self.goal()) {
             request @ (_, Some(VmStep::Shutdown)) if repeats_shutdown => request,
-            _ if self.must_take_from_trash() || self.has_newer_restore() => {
+            _ if self.must_take_from_trash()
+                || self.has_newer_restore()
+                || self.must_exchange_root() =>
+            {
                 VmPhase::Absent.towards(self.goal())
             }
             _ => self.state.towards(self.goal()),
@@ -546,7 +572,10 @@ impl VmReconciler {
         let retry = self.retry.as_ref().and_then(|retry| retry.until);
         let shutdown = self.shutdown.filter(|_| self.state == VmPhase::Stopping);
         let shutdown = shutdown.map(ShutdownTimer::poll_timeout);
-        [shutdown, retry, self.drift.poll_timeout()].into_iter().flatten().min()
+        [shutdown, retry, self.drift.poll_timeout(), self.rebuild_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     pub fn desired(&self) -> &Arc<DesiredVm> {
@@ -562,7 +591,10 @@ impl VmReconciler {
         let is_known =
             !matches!(self.state, VmPhase::Unknown | VmPhase::Stopping | VmPhase::Overdue);
         let is_busy = self.state.is_busy() || self.must_move_first() || self.must_take_from_trash();
-        is_known && !is_busy && self.state.towards(self.goal()).1.is_none()
+        is_known
+            && !is_busy
+            && !self.exchanges_root()
+            && self.state.towards(self.goal()).1.is_none()
     }
 
     /// Returns the VM's last known state. Unlike [`Self::observed`], this method does not
@@ -620,6 +652,7 @@ impl VmReconciler {
         }
         if next.is_halted() {
             self.addresses = AddressTracker::default();
+            self.health.restart();
         }
         if matches!(next, VmPhase::Absent | VmPhase::Migrated | VmPhase::Removed) {
             self.drift_message.clear();

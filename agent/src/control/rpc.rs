@@ -3,6 +3,7 @@
 mod backup_files;
 mod export;
 mod guest_port;
+mod logs;
 mod power;
 mod serial;
 mod upgrade;
@@ -173,6 +174,7 @@ impl RpcHandler {
                 self.kill(vm).await.map_or_else(CallResponse::Rejected, |()| CallResponse::Done)
             }
             CallRequest::Power { ref bmc, action } => power::handle(bmc, action).await,
+            CallRequest::Journal(ref query) => logs::handle(query).await,
             CallRequest::Drives => CallResponse::Drives(Box::new(self.drives.list().await)),
             CallRequest::FormatDrives(ref request) => {
                 let (dirs, request) = (Arc::clone(self.vms.dirs()), request.clone());

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
+use novacron_protocol::{ByteCount, Digest};
 use novacron_qcow2::{DiskSummary, InvalidDisk};
 
 use crate::disk::link::{self, DiskFormat};
@@ -23,6 +23,9 @@ use crate::files;
 
 /// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Why a root disk cannot be used with its VM's image.
+pub(crate) const OTHER_IMAGE: &str =
+    "the root disk was made from another image than the VM has now";
 
 /// Creates an overlay at `path` backed by `base`, or grows the existing disk without replacing it.
 /// `size` is the virtual size and defaults to that of the base.
@@ -310,11 +313,23 @@ pub fn flatten(path: &Path) -> StorageResult<()> {
     run(command.args(["rebase", "-q", "-f", "qcow2", "-b", ""]).arg(path), &|| false)
 }
 
+/// Whether the disk at `path` is an overlay on another image than `image`. The name of a backing
+/// file has its digest, on every host and in every pool.
+pub(crate) fn is_on_other_image(path: &Path, image: &ImageFile) -> bool {
+    let Ok(Some(backing)) = novacron_qcow2::backing_file_name(path) else { return false };
+    let name = backing.rsplit('/').next().unwrap_or_default();
+    let mut digests = name.split(['-', '.']).filter_map(|word| word.parse::<Digest>().ok());
+    digests.any(|digest| digest != image.digest)
+}
+
 /// Points the disk at `base`, which must have the same content as its previous backing file.
 ///
 /// # Errors
-/// If `qemu-img` fails.
+/// If the disk is known to be on another image, or `qemu-img` fails.
 pub fn set_backing_file(path: &Path, image: &ImageFile, base: &Path) -> StorageResult<()> {
+    if is_on_other_image(path, image) {
+        return Err(StorageError::Refused(OTHER_IMAGE.to_owned()));
+    }
     let mut command = Command::new("qemu-img");
     command.args(["rebase", "-q", "-u", "-f", "qcow2", "-F", format_of(image).as_str(), "-b"]);
     run(command.arg(base).arg(path), &default_deadline())

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
 use super::drift_check::{self, LiveState};
+use super::health::HealthProber;
 use super::input::LoopInput;
 use crate::hypervisor::workers::{DriverCall, HypervisorWorkers};
 use crate::hypervisor::{CloudDriver, Hypervisor, HypervisorError, HypervisorResult};
@@ -34,12 +35,14 @@ pub(super) struct HypervisorCalls {
     inputs_tx: mpsc::Sender<LoopInput>,
     is_describing: bool,
     address_lookup: Option<JoinHandle<()>>,
+    pub(super) prober: HealthProber,
 }
 
 impl HypervisorCalls {
     pub(super) fn new(workers: HypervisorWorkers, inputs_tx: mpsc::Sender<LoopInput>) -> Self {
         let slow = HypervisorWorkers::new(workers.hypervisor()).with_timeout(LONG_TASK_TIMEOUT);
-        Self { workers, slow, inputs_tx, is_describing: false, address_lookup: None }
+        let prober = HealthProber::new(slow.clone(), inputs_tx.clone());
+        Self { workers, slow, inputs_tx, is_describing: false, address_lookup: None, prober }
     }
 
     /// Runs a VM's async `task` in the background and sends [`LoopInput::TaskDone`].

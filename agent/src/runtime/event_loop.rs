@@ -135,6 +135,9 @@ impl Agent {
                     self.core.handle_held_downloads(|vm| self.executor.images.awaits_uplink(vm));
                     let due = || self.core.poll_address_lookups(clock::since_boot());
                     self.executor.calls.look_up_addresses(due);
+                    for probe in self.core.poll_probes(clock::since_boot()) {
+                        self.executor.calls.prober.start(probe);
+                    }
                 }
                 _ = upkeep.tick() => self.run_upkeep(),
                 _ = inventory_refresh.tick(), if self.inventory.is_some() => {
@@ -244,6 +247,7 @@ impl Agent {
         self.executor.restorer.sync(&mut self.core);
         if let Some(vms) = self.stock.sync(self.core.desired(), self.reporter.is_connected()) {
             self.core.handle_stocked(vms);
+            self.core.handle_downloads(self.stock.next_images(self.core.desired()));
         }
         self.core.handle_intact_replicas(clock::since_boot(), &self.replication.intact());
         while let Some(action) = self.core.poll_action() {
@@ -322,6 +326,7 @@ impl Agent {
                 tracing::debug!(%vm, %error, "drift check failed");
             }
             LoopInput::Addresses(vm, found) => self.core.handle_addresses(vm, found),
+            LoopInput::Probed(probe, result) => self.core.handle_probe(now, &probe, result),
             LoopInput::AssignedVms(response_tx) => drop(response_tx.send(self.assigned_vms())),
             LoopInput::InventoryRefresh(networks, disk_space) => {
                 // If the hypervisor could not list its networks, keep the previous list.

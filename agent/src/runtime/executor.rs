@@ -9,6 +9,7 @@ use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
 use novacron_protocol::storage::missing::TPM_STATE;
 use novacron_protocol::storage::trash::TrashUse;
+use novacron_protocol::vm::rebuild::RebuildPhase;
 use novacron_protocol::vm::{DiskOrigin, OneShotKind};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::{Digest, ObjectId, VmId};
@@ -191,6 +192,16 @@ impl Executor {
             VmTask::Destroy => self.calls.task(vm, move |hypervisor| hypervisor.destroy(vm)),
             VmTask::Migrate(desired) => self.migrate(desired),
             VmTask::MoveDisk(desired) => self.move_disk(desired),
+            VmTask::CommitRebuild(desired) => {
+                let (copier, has_files) = (self.copier.clone(), self.needs_images);
+                self.calls.long_task(vm, move |_| {
+                    let _hold = copier.hold(vm);
+                    if has_files {
+                        copier.vms.end_rebuild(&desired);
+                    }
+                    Ok(())
+                });
+            }
             VmTask::Confirm(desired) => {
                 let outbound = self.outbound.clone();
                 self.calls.spawn(vm, async move { Box::pin(outbound.confirm(&desired)).await });
@@ -340,6 +351,9 @@ impl Executor {
                 let _ = blocking::run_long(move || encrypt_if_off(&copier, vm)).await;
             }
             let copied = match desired.origin {
+                DiskOrigin::Image if desired.is_rebuilding() => {
+                    Box::pin(exchange_root(copier, &*blobs, &desired, &cancellation)).await
+                }
                 DiskOrigin::Image => {
                     vms.run_blocking(&desired, |vms, vm| {
                         vms.finish_local_restore(vm).and_then(|()| check_disks(vms, vm))
@@ -470,6 +484,57 @@ fn check_disks(vms: &VmFiles, vm: &DesiredVm) -> StorageResult<TaskOutcome> {
         disks,
         reason: it.to_string(),
     }))
+}
+
+/// Gives `vm` the root disk that it has in the current phase of its rebuild.
+async fn exchange_root(
+    copier: DiskCopier,
+    blobs: &impl BlobSource,
+    vm: &DesiredVm,
+    cancellation: &CancellationToken,
+) -> StorageResult<TaskOutcome> {
+    let vms = copier.vms.clone();
+    vms.record_bases(vm).await?;
+    match cancellation.run_until_cancelled(copier.images.ensure_all(vm, blobs)).await {
+        None => return Ok(TaskOutcome::Abandoned),
+        Some(fetched) => fetched?,
+    }
+    let exchange = move |vms: &VmFiles, vm: &DesiredVm| {
+        let DiskCopier { images, hypervisor, .. } = &copier;
+        // A crash may have interrupted the two renames of an exchange.
+        vms.finish_local_restore(vm)?;
+        vms.install_restore(vm.id)?;
+        let Some(rebuild) = &vm.rebuild else { return check_disks(vms, vm) };
+        match rebuild.phase {
+            RebuildPhase::Installing => match check_disks(vms, vm)? {
+                TaskOutcome::Done => {
+                    discard_saved_guest(vms, &**hypervisor, vm.id)?;
+                    vms.install_new_root(vm, rebuild.id, images).map(|()| TaskOutcome::Done)
+                }
+                missing => Ok(missing),
+            },
+            RebuildPhase::RollingBack(_) => {
+                discard_saved_guest(vms, &**hypervisor, vm.id)?;
+                vms.return_previous_root(vm, rebuild.id, images)?;
+                check_disks(vms, vm)
+            }
+            _ => check_disks(vms, vm),
+        }
+    };
+    vms.run_blocking(vm, exchange).await
+}
+
+/// Keeps a guest that was saved at a host shutdown from continuing on another root disk.
+fn discard_saved_guest(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId) -> StorageResult<()> {
+    let failed = |error: &dyn std::error::Error| {
+        StorageError::Unavailable(format!("cannot discard the saved guest: {error}"))
+    };
+    if vms.saved_revision(vm).map_err(|error| failed(&error))?.is_some()
+        && hypervisor.is_saved(vm).map_err(|error| failed(&error))?
+    {
+        hypervisor.discard_saved(vm).map_err(|error| failed(&error))?;
+    }
+    Ok(())
 }
 
 /// Takes the disks of `vm` from a trash entry, after downloading the image that its root disk needs.

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use novacron_agent_core::vm::HealthProbe;
 use novacron_agent_core::{DomainInfo, HostReconciler, TaskOutcome};
 use novacron_protocol::VmId;
 use novacron_protocol::host::HostNetworks;
@@ -30,6 +31,8 @@ pub(crate) enum LoopInput {
     AssignedVms(oneshot::Sender<Option<AssignedVms>>),
     /// The IP addresses of a running guest.
     Addresses(VmId, Vec<IpAddr>),
+    /// Whether a guest has passed a health check, or else why not.
+    Probed(HealthProbe, Result<(), String>),
     /// Result of a drift check: the parts of the domain that were changed outside NovaCron.
     Compared {
         vm: VmId,

@@ -13,6 +13,7 @@ mod encrypted;
 mod firmware;
 mod metadata;
 mod moved;
+mod rebuilt;
 mod removal;
 mod replicas;
 mod restored;

@@ -79,6 +79,8 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         rollbacks: 0,
         epoch: 0,
         disk_move: None,
+        next_image: None,
+        rebuild: None,
         restore: None,
         pin: None,
         revision: Generation(1),

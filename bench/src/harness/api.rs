@@ -69,6 +69,10 @@ impl Api {
         Ok(Self { members })
     }
 
+    pub(crate) fn member(&self, at: usize) -> &Client {
+        &self.members[at]
+    }
+
     /// Reads the cluster status from the local state of member `at`.
     pub(crate) fn cluster(&self, at: usize) -> Result<ClusterView> {
         Ok(self.members[at].get("/cluster?consistency=stale")?.view)

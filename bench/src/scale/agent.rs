@@ -1,10 +1,11 @@
 //! Simulated agents. They use the agent's transport, messages and default intervals, but have no
-//! journal or hypervisor and do not verify signatures: an assigned VM runs at once.
+//! journal or hypervisor and do not verify signatures: an assigned VM runs at once, and so does a
+//! rebuilt one.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -12,9 +13,10 @@ use novacron_protocol::encoding::codec;
 use novacron_protocol::host::{HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::vm::VmState;
+use novacron_protocol::vm::rebuild::{ImageDownload, RebuildPhase, RebuildProgress};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ReconnectWindow, ToAgent};
-use novacron_protocol::wire::desired::ObservedVm;
+use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{DialAddress, Generation, MemberId, Millis, Term, VmId};
 use novacron_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, KeyRequest, LinkEvent, Links,
@@ -26,6 +28,8 @@ use tokio::time::MissedTickBehavior;
 use super::{metrics, records};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which each tenth of the hosts is offline in turn.
+const OUTAGE: Duration = Duration::from_secs(30);
 const CERTIFICATE_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// What the simulated agents share with the benchmark.
@@ -38,6 +42,8 @@ pub(super) struct SimulatedFleet {
     pub(super) sends_metrics: bool,
     /// While this is true, agents do not report their VMs, so operations stay open.
     pub(super) holds_reports: watch::Sender<bool>,
+    /// While this is true, a tenth of the hosts are silent.
+    pub(super) has_outages: AtomicBool,
     pub(super) counters: FleetCounters,
 }
 
@@ -59,6 +65,7 @@ pub(super) struct FleetCounters {
 }
 
 struct SimulatedAgent {
+    number: u32,
     fleet: Arc<SimulatedFleet>,
     links: Arc<Links>,
     inventory: HostInventory,
@@ -103,6 +110,7 @@ impl SimulatedFleet {
             });
         }
         let agent = SimulatedAgent {
+            number,
             fleet: Arc::clone(self),
             links,
             inventory: records::connected_inventory(number)?,
@@ -182,8 +190,7 @@ impl SimulatedAgent {
                 self.fleet.counters.vms.fetch_add(added as u64, Relaxed);
                 self.holds_lease = self.needs_lease && !set.vms.is_empty();
                 self.vms.send_replace(set.vms.iter().map(|vm| vm.id).collect());
-                let running =
-                    set.vms.iter().map(|vm| ObservedVm::new(vm.id, vm.revision, VmState::Running));
+                let running = set.vms.iter().map(observe);
                 (self.report.generation, self.report.vms) = (set.generation, running.collect());
                 self.is_reported = false;
             }
@@ -214,6 +221,11 @@ impl SimulatedAgent {
 
     /// Sends the leader what it does not know yet. A send fails only if the session has ended.
     fn send(&mut self, is_heartbeat_due: bool) {
+        let turn = self.fleet.started.elapsed().as_secs() / OUTAGE.as_secs();
+        if self.fleet.has_outages.load(Relaxed) && u64::from(self.number) % 10 == turn % 10 {
+            self.introduced = None;
+            return;
+        }
         let (term, leader) = self.leadership;
         let Some(session) = leader.and_then(|id| self.links.session(id)) else { return };
         let current = (term, session.stable_id());
@@ -237,6 +249,16 @@ impl SimulatedAgent {
             let _ = session.try_send(TrafficClass::Lease, &FromAgent::Heartbeat(heartbeat));
         }
     }
+}
+
+fn observe(vm: &DesiredVm) -> ObservedVm {
+    let next_image =
+        vm.next_image.as_ref().map(|next| ImageDownload { image: next.image, error: None }.into());
+    let rebuild = vm
+        .rebuild
+        .as_ref()
+        .map(|it| RebuildProgress { id: it.id, phase: RebuildPhase::Done }.into());
+    ObservedVm { next_image, rebuild, ..ObservedVm::new(vm.id, vm.revision, VmState::Running) }
 }
 
 async fn receive(session: Session, messages_tx: mpsc::Sender<ToAgent>) {

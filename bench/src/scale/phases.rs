@@ -45,9 +45,9 @@ const MEMORY_GOAL_MIB: f64 = 400.0;
 /// A cluster with its simulated agents.
 pub(super) struct ScaleRun {
     _agents: [Runtime; 2],
-    clients: Runtime,
-    cluster: Cluster,
-    fleet: Arc<SimulatedFleet>,
+    pub(super) clients: Runtime,
+    pub(super) cluster: Cluster,
+    pub(super) fleet: Arc<SimulatedFleet>,
     admin: Arc<AdminContext>,
     hosts: u32,
     /// The Raft term when elections were last counted.
@@ -77,6 +77,7 @@ impl ScaleRun {
             window: ReconnectWindow::for_fleet(hosts as usize),
             sends_metrics,
             holds_reports: Default::default(),
+            has_outages: Default::default(),
             counters: Default::default(),
         });
         let authority = ClusterAuthority::load(data)?;
@@ -283,7 +284,7 @@ fn new_vm(number: u32, image: ImageId) -> Result<CreateVm> {
 }
 
 /// Polls rarely, because a member counts all VMs for each answer.
-fn wait(subject: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(super) fn wait(subject: &str, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
     let began = Instant::now();
     while !is_done()? {
         ensure!(began.elapsed() < STEP_TIMEOUT, "timed out waiting for {subject}");

@@ -12,12 +12,13 @@ use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory, HostPlatform};
+use novacron_protocol::site::{SITE_LABEL, SiteSpec};
 use novacron_protocol::vm::{VmSpec, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
-    ByteCount, Digest, Generation, HostId, ImageId, Labels, LocalName, OperationId, Timestamp,
-    TokenId, VcpuCount, VmId,
+    ByteCount, Digest, Generation, HostId, ImageId, Labels, LocalName, ObjectId, OperationId,
+    Timestamp, TokenId, VcpuCount, VmId,
 };
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -64,6 +65,29 @@ pub(super) async fn register(dialer: &Dialer, leader: SocketAddr, hosts: u32) ->
         });
     }
     joins.join_all().await.into_iter().collect()
+}
+
+/// Moves each host `n` of `hosts` to a new site `sN`.
+pub(super) async fn make_sites(dialer: &Dialer, leader: SocketAddr, hosts: u32) -> Result<()> {
+    let client = dialer.client(leader, 0).await?;
+    for number in 1..=hosts {
+        let (id, site) = (ObjectId::from_uuid(Uuid::now_v7()), format!("s{number}"));
+        apply(&client, Command::create(Manifest::new(id, site.parse()?, SiteSpec::default())))
+            .await?;
+        let spec = HostSpec {
+            labels: Some(Labels::default().with(SITE_LABEL, Some(&site))),
+            ..HostSpec::default()
+        };
+        apply(
+            &client,
+            Command::update(
+                Manifest::new(host_id(number), format!("h{number}").parse()?, spec),
+                None,
+            ),
+        )
+        .await?;
+    }
+    Ok(())
 }
 
 fn inventory(number: u32, capacity: HostCapacity) -> Result<HostInventory> {

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use novacron_api::ProblemCode;
 use novacron_api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
 use novacron_client::{ApiRequest, Client, ClientError, RawResponse};
+use novacron_manifest::Manifest;
 use novacron_protocol::group::GROUP_LABEL;
 use novacron_protocol::identity::project::unless_default;
 use novacron_protocol::{Labels, Name};
@@ -22,7 +23,6 @@ use super::storage::pool;
 use super::vm;
 use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
-use crate::manifest::{self, Manifest};
 use crate::resolve::{self, AnyResource};
 use crate::wait;
 
@@ -121,7 +121,7 @@ pub(super) fn run(invocation: &Invocation, args: &ApplyArgs, dry_run: bool) -> C
 fn load(paths: &[PathBuf], kinds: &[KindInfo]) -> CliResult<Vec<Manifest>> {
     let mut manifests = Vec::new();
     for path in paths {
-        let found = manifest::load(path)?;
+        let found = novacron_manifest::load(path)?;
         // Reject a path without manifests. Otherwise a mistyped path would make `--prune` delete
         // every resource that matches `--label`.
         if found.is_empty() {
@@ -157,10 +157,8 @@ impl Applier<'_> {
         let current =
             self.client.get::<AnyResource>(&format!("/{}/{}", kind.plural, manifest.name));
         let old = current.as_ref().map_or(&Value::Null, |it| &it.value["spec"]);
-        if kind.name == "vm" {
-            vm::complete_spec(self.client, &mut manifest.spec, old)?;
-        } else if let Some(Value::Object(template)) = manifest.spec.get_mut("template") {
-            vm::complete_spec(self.client, template, &old["template"])?;
+        if let Some((spec, old)) = manifest.vm_spec(old) {
+            vm::complete_spec(self.client, spec, old)?;
         } else if kind.name == "image" && manifest.spec.is_empty() {
             // The user may omit the spec of an image, because its only field is the image's ID.
             // Fill in the ID of the existing image with this name.
@@ -220,14 +218,8 @@ impl Applier<'_> {
     /// Whether a dry run failed because `manifest` refers to a resource that `apply` would create
     /// first. Warns if so, because the server has not checked the rest of the manifest.
     fn lacks_uncreated(&self, manifest: &Manifest, error: &ClientError) -> bool {
-        let (spec, message) = (json!(manifest.spec).to_string(), error.to_string());
-        let words = || message.split(|c: char| !c.is_alphanumeric() && c != '-');
-        let is_lacking = |(kind, name): &&(String, Name)| {
-            let noun = kind.rsplit('-').next().unwrap_or(kind);
-            spec.contains(&format!("\"{name}\""))
-                && [noun, name.as_str()].iter().all(|wanted| words().any(|word| word == *wanted))
-        };
-        let Some((kind, name)) = self.uncreated.iter().find(is_lacking) else { return false };
+        let lacking = manifest.find_lacking(&error.to_string(), &self.uncreated);
+        let Some((kind, name)) = lacking else { return false };
         crate::output::warn([format!(
             "{} {} is fully checked only once {kind} {name} exists",
             manifest.kind, manifest.name

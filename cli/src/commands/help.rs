@@ -11,7 +11,7 @@ const ROOT: &Headings = &[
     ("Daily work", "vm image host backup operation top dashboard doctor"),
     ("Manifests and resources of any kind", "apply diff get delete"),
     ("Storage and networks", "pool volume trash repository network security-group"),
-    ("Automation", "group schedule inventory completions"),
+    ("Automation", "blueprint git group schedule inventory completions"),
     ("Monitoring", "alert event metrics audit dwcp support-bundle"),
     ("Capacity", "rebalance forecast what-if usage"),
     ("Cluster", "cluster site member token upgrade ha chaos key peer recovery"),
@@ -22,7 +22,7 @@ const ROOT: &Headings = &[
 const VM: &Headings = &[
     ("Daily work", "create list show start stop restart delete"),
     ("Guest access", "ssh port-forward console vnc exec copy screenshot metrics"),
-    ("Configuration", "edit resize disk nic cdrom boot-order rename plan apply user-data"),
+    ("Configuration", "edit resize rebuild disk nic cdrom boot-order rename plan apply user-data"),
     ("Copies and protection", "snapshot replicate clone export recover protect unprotect"),
     ("Placement", "migrate explain estimate repin resolve-migration"),
     ("Existing VMs", "import adopt"),

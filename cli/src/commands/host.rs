@@ -5,6 +5,7 @@ mod devices;
 mod drain;
 mod drives;
 mod interfaces;
+mod logs;
 pub(super) mod power;
 mod replace;
 mod revoke;
@@ -175,6 +176,16 @@ pub(crate) enum HostCommand {
         #[arg(long)]
         lost: bool,
     },
+    /// Read a host's systemd journal
+    #[command(after_help = "Examples:
+  novacron host logs h1 --unit novacron-agent --follow
+  novacron host logs h1 --boot 1 --unit kernel --priority warning")]
+    Logs {
+        /// Name or ID of the host
+        host: String,
+        #[command(flatten)]
+        args: logs::LogsArgs,
+    },
     /// List a host's drives with their SMART health, its RAID arrays and its thin pools
     Disks {
         /// Name or ID of the host
@@ -276,6 +287,7 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             client.delete(&format!("/hosts/{}{query}", host.view.meta.id))?;
             report(host, "removed")
         }
+        HostCommand::Logs { host, args } => logs::run(invocation, &path(&host, "logs")?, &args),
         HostCommand::Disks { host } => drives::show(invocation, &path(&host, "disks")?),
         HostCommand::Interface(command) => interfaces::run(invocation, command),
         HostCommand::Device(command) => devices::run(invocation, command),

@@ -14,6 +14,7 @@ use novacron_protocol::site::status::{HostLossTolerance, SiteHealth};
 use novacron_protocol::storage::encryption::SiteEncryption;
 use novacron_protocol::{Labels, Millis, Name};
 
+use crate::commands::blueprint::VariableArgs;
 use crate::commands::host::power::parse_address;
 use crate::commands::resource::{self, parse_label};
 use crate::error::{CliError, CliResult};
@@ -85,7 +86,7 @@ pub(crate) struct SiteSettings {
     /// Set the IANA time zone of the windows and caps [default: UTC]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Upgrade and rebalance the hosts only in this local period, such as 22:00-06:00 (repeatable)
+    /// Upgrade, roll out and rebalance only in this local period, such as 22:00-06:00 (repeatable)
     #[arg(long = "window", value_name = "FROM-TO")]
     windows: Vec<DailyWindow>,
     /// Limit the uplink's bandwidth, as in 'mon-fri 08:00-18:00 2Mbit/s; else 20Mbit/s'
@@ -115,6 +116,8 @@ pub(crate) struct SiteSettings {
     /// Replicate between the site's hosts over this subnet
     #[arg(long, value_name = "CIDR|none", value_parser = parse_subnet)]
     replication_network: Option<OptionalSubnet>,
+    #[command(flatten)]
+    variables: VariableArgs,
 }
 
 /// An alias, so that clap takes it for one value.
@@ -127,6 +130,7 @@ fn parse_subnet(text: &str) -> Result<OptionalSubnet, IpParseError> {
 impl SiteSettings {
     fn apply(self, manifest: &mut ResourceManifest<SiteSpec>) -> CliResult {
         let spec = &mut manifest.spec;
+        self.variables.apply(&mut spec.variables)?;
         if !self.labels.is_empty() {
             manifest.labels = Labels::from_pairs(self.labels.iter().map(String::as_str))
                 .map_err(|error| CliError::new(format!("invalid --label: {error}")))?;
@@ -267,6 +271,9 @@ fn show(invocation: &Invocation, SiteView { meta, spec, status }: &SiteView) -> 
     }
     if spec.encryption != SiteEncryption::Off {
         fields.push("encryption", Cell::new(spec.encryption));
+    }
+    if !spec.variables.is_empty() {
+        fields.push("variables", Cell::new(VariableArgs::describe(&spec.variables)));
     }
     if let Some(ups) = &spec.ups {
         fields.push("UPS", Cell::new(format!("{ups}; shutdown after {} on battery", ups.delay)));

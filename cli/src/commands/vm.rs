@@ -30,9 +30,12 @@ use batch::VmSelector;
 use clap::{Args, Subcommand};
 use novacron_api::ProblemCode;
 use novacron_api::host::AdoptDomain;
+use novacron_api::image::ImageView;
 use novacron_api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_api::operation::OperationView;
-use novacron_api::vm::{CloneVm, PlacementExplanation, StartChoice, VmAccepted, VmDryRun, VmView};
+use novacron_api::vm::{
+    CloneVm, PlacementExplanation, RebuildVm, StartChoice, VmAccepted, VmDryRun, VmView,
+};
 use novacron_client::{JsonResponse, encode};
 use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::vm::{GuestIdentity, VmStatus};
@@ -101,6 +104,22 @@ pub(crate) enum VmCommand {
         vm: String,
         #[command(flatten)]
         sizes: edit::ResizeArgs,
+        #[command(flatten)]
+        detach: Detach,
+    },
+    /// Replace a VM's root disk by a new one from an image
+    ///
+    /// The VM keeps its data disks, addresses and firmware state, and restarts once its host has the
+    /// image. If it then fails the health check in its spec, it gets its previous root disk back.
+    /// Otherwise that disk moves to the trash.
+    #[command(after_help = "Examples:
+  novacron vm rebuild till --image till-42")]
+    Rebuild {
+        /// Name or ID of the VM
+        vm: String,
+        /// Name or ID of the image
+        #[arg(long)]
+        image: String,
         #[command(flatten)]
         detach: Detach,
     },
@@ -513,6 +532,11 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> CliResult {
         VmCommand::Reset(args) => action(args, "reset"),
         VmCommand::Repin { vm } => hardware::repin(invocation, &vm),
         VmCommand::UserData { vm } => cloud_init::reveal(invocation, &vm),
+        VmCommand::Rebuild { vm, image, detach } => {
+            let request =
+                RebuildVm { image: resolve::find::<ImageView>(client, &image)?.view.meta.id };
+            change(invocation, &vm, detach, |vm| client.post(&format!("{vm}/rebuild"), &request))
+        }
         VmCommand::Recover(args) => recover::run(invocation, &args),
         VmCommand::Rename(args) => rename::run(invocation, args),
         VmCommand::Snapshot(command) => snapshot::run(invocation, command),

@@ -5,6 +5,7 @@
 
 mod alert;
 mod backup;
+mod blueprint;
 mod cluster;
 mod encryption;
 mod federation;
@@ -103,6 +104,7 @@ impl State {
             tx.publish_ports();
             tx.update_schedule_targets();
             tx.update_security_peers(earlier_vms);
+            tx.select_changed_sites();
             tx.update_accounts(&envelope.command);
             site_inputs.inspect(|before| tx.update_sites(before));
         }
@@ -138,6 +140,7 @@ impl Transaction<'_> {
             Command::Alert(command) => Ok(self.execute_alert(command)),
             Command::Audit(command) => self.execute_audit(command),
             Command::Backup(command) => self.execute_backup(command),
+            Command::Blueprint(command) => self.execute_blueprint(command),
             Command::Cluster(command) => self.execute_cluster(command),
             Command::Federation(command) => self.execute_federation(command),
             Command::Group(command) => self.execute_group(command),
@@ -264,6 +267,9 @@ impl Transaction<'_> {
             }
             C::Recover { vm, from, operation, expected } => {
                 self.recover_vm(*vm, *from, *operation, *expected)
+            }
+            C::Rebuild { vm, image, operation, expected } => {
+                self.rebuild_vm(*vm, *image, *operation, *expected)
             }
             C::Repin { vm, expected } => self.repin_vm(*vm, *expected),
             C::Rename { vm, name, expected } => self.rename_vm(*vm, name, *expected),

@@ -10,6 +10,7 @@
 mod alert;
 mod audit;
 mod backup;
+mod blueprint;
 mod cluster;
 mod envelope;
 mod federation;
@@ -37,6 +38,7 @@ use serde::{Deserialize, Serialize};
 pub use self::alert::AlertCommand;
 pub use self::audit::AuditCommand;
 pub use self::backup::{BackupCommand, NewBackup};
+pub use self::blueprint::{BlueprintCommand, DeploymentPlan, DeploymentStep, RolloutStep};
 pub use self::cluster::{ClusterCommand, NewMember, NewToken, Redemption};
 pub use self::envelope::{DecodeCommandError, Envelope, RequestKey};
 pub use self::federation::{FederationCommand, PeerCommand, PeerRedemption};
@@ -89,6 +91,7 @@ pub enum Command {
     Federation(FederationCommand),
     Trash(TrashCommand),
     Site(SiteCommand),
+    Blueprint(BlueprintCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -208,7 +211,7 @@ impl Command {
                 | TrashCommand::Age(_),
             ) => Version::FIRST,
             Self::Site(_) => Version::FIRST,
-            Self::Federation(_) => Version::FEDERATION,
+            Self::Federation(_) | Self::Blueprint(_) => Version::FEDERATION,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
             Self::Host(command) => command.version(),
@@ -241,7 +244,7 @@ macro_rules! impl_from {
         }
     )*};
 }
-impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand));
+impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand), Blueprint(BlueprintCommand));
 impl_from!(Backup(BackupCommand), Key(KeyCommand), Rebalance(RebalanceCommand));
 impl_from!(Repository(RepositoryCommand), Federation(FederationCommand), Trash(TrashCommand));
 impl_from!(Image(ImageCommand), Pki(PkiCommand), Login(LoginCommand), Operation(OperationCommand));

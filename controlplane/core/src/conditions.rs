@@ -2,6 +2,7 @@
 //!
 //! Alerts, `novacron doctor` and the overview's problems all come from it.
 
+mod blueprint;
 mod checks;
 mod site;
 
@@ -145,6 +146,8 @@ conditions! {
         "vm-failed": Failure, GENERAL, each!(vm_failed), "run `novacron vm show NAME`";
         "vm-disks-missing": Failure, GENERAL, each!(vm_disks_missing),
             "run `novacron vm recover NAME` for the choices";
+        "vm-unhealthy": Outage, GENERAL, each!(vm_unhealthy),
+            "run the command of its health check with `novacron vm exec NAME`, or see `novacron vm console NAME`";
         "vm-unplaced": Warning, GENERAL, each!(vm_unplaced), "run `novacron vm explain NAME` for the reason";
         "vm-power-state": Warning, GENERAL, each!(vm_power_state), "run `novacron vm show NAME`";
         "vm-rule-broken": Warning, GENERAL, checks::rule_violations,
@@ -158,6 +161,20 @@ conditions! {
         "group-short": Warning, GENERAL, each!(group_short), "run `novacron group show NAME`";
         "recovery-plan-unhealthy": Warning, Some("recovery-plan-unhealthy"), each!(plan_unhealthy),
             "run `novacron recovery show NAME`";
+    }
+    Blueprints {
+        "rollout-halted": Warning, GENERAL, |it| it.each(blueprint::halted),
+            "run `novacron blueprint show NAME`; then apply a correction, or run `novacron blueprint retry NAME`";
+        "blueprint-site-failed": Outage, GENERAL, |it| it.each(blueprint::failed_sites),
+            "run `novacron blueprint show NAME`, remove the cause, and run `novacron blueprint retry NAME`";
+        "blueprint-drifted": Warning, GENERAL, |it| it.each(blueprint::drifted_sites),
+            "run `novacron blueprint diff NAME`; undo the changes, or set `drift: correct`";
+        "blueprint-without-user": Warning, GENERAL, |it| it.each(blueprint::lacks_user),
+            "run `novacron blueprint edit NAME --user USER`";
+        "blueprint-orphans": Notice, None, |it| it.each(blueprint::orphans),
+            "run `novacron blueprint prune NAME`, or remove their label `blueprint` to keep them";
+        "git-source-failed": Warning, GENERAL, |it| it.each(blueprint::source_failed),
+            "run `novacron git show NAME`";
     }
     Users {
         "author-gone": Warning, GENERAL, checks::absent_authors,

@@ -3,6 +3,7 @@
 
 pub mod alert;
 pub mod autopilot;
+pub mod blueprint;
 pub mod ca_rotation;
 pub mod cluster_move;
 pub mod fleet;

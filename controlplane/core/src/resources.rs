@@ -3,6 +3,7 @@
 pub mod actor;
 pub mod alert;
 pub mod backup;
+pub mod blueprint;
 pub mod cluster;
 pub mod event;
 pub mod federation;
@@ -74,6 +75,9 @@ macro_rules! registry {
             RecoveryPlan(recovery_plans: novacron_protocol::federation::recovery::RecoveryPlanSpec),
             Site(sites: novacron_protocol::site::SiteSpec),
             SiteCredential(site_credentials: site_credential::SiteCredentialSpec),
+            Blueprint(blueprints: blueprint::StoredBlueprint),
+            Deployment(deployments: blueprint::DeploymentSpec),
+            GitSource(git_sources: blueprint::StoredGitSource),
         }
     };
 }
@@ -184,6 +188,7 @@ impl ResourceKind {
             Self::Network => AccessKind::Networks,
             Self::Host => AccessKind::Hosts,
             Self::Site => AccessKind::Sites,
+            Self::Blueprint | Self::Deployment | Self::GitSource => AccessKind::Blueprints,
             Self::Image => AccessKind::Images,
             Self::Vm | Self::InstanceGroup => AccessKind::Vms,
             Self::Reservation | Self::RecoveryPlan => AccessKind::Vms,

@@ -7,6 +7,7 @@ mod activity;
 mod alert;
 mod backup;
 mod backup_keys;
+pub mod blueprint;
 mod cloud;
 mod cluster_move;
 mod cost;

@@ -72,6 +72,8 @@ pub(crate) struct Api {
     pub(crate) kinds: Vec<KindInfo>,
     /// The OpenAPI document as JSON, generated on first use.
     pub(crate) openapi: LazyLock<String>,
+    /// Builds a router, for a handler that makes requests of its own. Storing one would be a cycle.
+    pub(crate) router: fn(SharedApi) -> axum::Router,
     pub(crate) logins: LoginCounts,
     /// Limits the number of open consoles on this member.
     pub(crate) consoles: Arc<Semaphore>,
@@ -85,8 +87,14 @@ pub(crate) struct Api {
 pub(crate) type SharedApi = Arc<Api>;
 
 impl Api {
-    pub(crate) fn new(context: ApiContext, kinds: Vec<KindInfo>, openapi: fn() -> String) -> Self {
+    pub(crate) fn new(
+        context: ApiContext,
+        kinds: Vec<KindInfo>,
+        openapi: fn() -> String,
+        router: fn(SharedApi) -> axum::Router,
+    ) -> Self {
         Self {
+            router,
             authenticator: Authenticator::new(context.cluster.clone(), context.clock),
             limits: RateLimits::new(context.limits),
             kinds,

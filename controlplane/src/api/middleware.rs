@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use novacron_api::problem::PROBLEM_MEDIA_TYPE;
 use novacron_api::{ProblemCode, REQUEST_ID_HEADER};
 use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::store::default_project;
 use novacron_daemon::trace;
 use novacron_protocol::identity::audit::RequestOrigin;
@@ -38,6 +39,7 @@ use super::http::server::ClientConnection;
 use super::{audit, forward};
 use crate::cluster::Consistency;
 use crate::federation::ForwardedCaller;
+use crate::manifests::DelegatedCaller;
 use crate::random;
 
 /// Time to wait for the latest state before a denial based on the local state becomes final.
@@ -234,16 +236,23 @@ async fn admit(
         parts.extensions.insert(origin.clone());
         return Ok(Admitted { body, peer: None, _permit: None });
     }
-    let caller = identified.insert(match &forwarded {
-        Some(forwarded) => forward::identify(api, forwarded, origin)?,
-        None => {
+    let caller = identified.insert(match (&forwarded, parts.extensions.remove()) {
+        (Some(forwarded), _) => forward::identify(api, forwarded, origin)?,
+        (None, Some(DelegatedCaller(user))) => {
+            let principal =
+                api.cluster.state().principal(Credential::Delegated(user), api.clock.timestamp());
+            let gone =
+                |_| ApiError::new(ProblemCode::Unauthenticated, "its user is disabled or deleted");
+            Caller::new(principal.map_err(gone)?.into(), default_project(), origin.clone())
+        }
+        (None, None) => {
             let principal = api.authenticator.authenticate(parts).await?;
             Caller::new(principal, default_project(), origin.clone())
         }
     });
     // The users of a peer share one rate limit, because the peer can invent any number of them.
     let account = caller.peer().map_or(caller.user, |peer| UserId::from_uuid(peer.as_uuid()));
-    let permit = Some(api.limits.admit(account)?);
+    let permit = (!caller.is_delegated()).then(|| api.limits.admit(account)).transpose()?;
     let mut params = QueryParams::of(&parts.uri)?;
     if forwarded.is_some() {
         forward::check_forwarded(rule.access, &params)?;
@@ -311,6 +320,7 @@ async fn check_access(
     let by_site = decision?;
     // A site's users can list any project, also one that has nothing in their site.
     if access.in_project()
+        && !caller.is_delegated()
         && by_site != Some(SiteAdmission::List)
         && let Some(project) = state.project(caller.project.as_str())
     {

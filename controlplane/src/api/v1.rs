@@ -3,6 +3,7 @@
 mod about;
 mod backup;
 mod blob;
+mod blueprint;
 mod cluster;
 mod event;
 mod federation;
@@ -72,6 +73,8 @@ pub(super) fn routes() -> RouteTable {
         backup::repository::group(),
         backup::catalog::group(),
         backup::schedule::group(),
+        blueprint::group(),
+        blueprint::git::group(),
         operation::group(),
         metrics::alert::group(),
         metrics::alert::silence::group(),

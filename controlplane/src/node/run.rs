@@ -53,7 +53,9 @@ use crate::secrets::{Keyring, KeyringError};
 use crate::site_queues::SiteQueues;
 use crate::tasks::LeaderTasks;
 use crate::tasks::alert::AlertService;
+use crate::tasks::blueprint::BlueprintService;
 use crate::tasks::forecast::ForecastService;
+use crate::tasks::git::GitService;
 use crate::tasks::group::GroupService;
 use crate::tasks::key_rotation::KeyRotation;
 use crate::tasks::maintenance::MaintenanceContext;
@@ -401,6 +403,20 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     };
     let router = api::router(context);
     federation.start(&tasks, router.clone(), foreign_sessions);
+    let blueprints = BlueprintService {
+        cluster: cluster.clone(),
+        keyring: keyring.clone(),
+        router: router.clone(),
+        clock,
+    };
+    api_runtime.spawn(tasks.clone().run(blueprints));
+    let git = GitService {
+        cluster: cluster.clone(),
+        keyring: keyring.clone(),
+        router: router.clone(),
+        clock,
+    };
+    api_runtime.spawn(tasks.clone().run(git));
     let tunnels = api::tunnel_router(endpoint.clone());
     if let Some(listener) = tunnel_listener {
         let (tls, never) = (Arc::clone(&tls), std::future::pending());

@@ -2,6 +2,7 @@
 
 mod access;
 mod backup;
+mod blueprints;
 mod conformance;
 mod dashboard;
 mod federation;

@@ -10,6 +10,7 @@
 pub mod alert;
 pub mod backup;
 pub mod blob;
+pub mod blueprint;
 pub mod bounds;
 pub mod cluster;
 pub mod drain;

@@ -8,8 +8,8 @@ use novacron_protocol::network::status::PortView;
 use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::storage::missing::{DiskSource, MissingDisks};
-use novacron_protocol::vm::{PlatformPin, TargetState, VmSpec, VmState, VmStatus};
-use novacron_protocol::{ByteCount, HostRef, Labels, Name, UtcTime, VmId};
+use novacron_protocol::vm::{GuestHealth, PlatformPin, TargetState, VmSpec, VmState, VmStatus};
+use novacron_protocol::{ByteCount, HostRef, ImageId, Labels, Name, UtcTime, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::migration::MigrationView;
@@ -59,6 +59,14 @@ pub enum StartChoice {
 pub struct RenameVm {
     /// The new name.
     pub name: Name,
+}
+
+/// Request body of `POST /vms/{vm}/rebuild`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RebuildVm {
+    /// The image of the new root disk.
+    pub image: ImageId,
 }
 
 /// Request body of `POST /vms/{vm}/recover`.
@@ -119,6 +127,12 @@ pub struct VmView {
     /// One-word status of the VM, derived from its requested state, its placement and the state
     /// that its host last reported.
     pub state: VmStatus,
+    /// The health of a running guest that has a health check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<GuestHealth>,
+    /// Name of the image that the VM's host has or downloads for a rebuild.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_image: Option<Name>,
     /// Whether some changes to `spec` take effect only after a restart.
     #[serde(default)]
     pub needs_restart: bool,

@@ -43,6 +43,7 @@ pub enum AccessKind {
     Bindings,
     Projects,
     Audit,
+    /// Hosts. `reveal` reads their journals.
     Hosts,
     Members,
     Cluster,
@@ -86,6 +87,8 @@ pub enum AccessKind {
     Trash,
     /// Sites. `write` also moves hosts between them.
     Sites,
+    /// Blueprints, their rollouts, and Git sources. `reveal` reads a blueprint's templates.
+    Blueprints,
 }
 
 impl AccessKind {
@@ -96,14 +99,15 @@ impl AccessKind {
         use Verb::{Delete, Read, Reveal, Write};
         match self {
             Self::Vms => Verb::ALL,
-            Self::Secrets | Self::Repositories => &[Read, Write, Delete, Reveal],
+            Self::Secrets | Self::Repositories | Self::Blueprints | Self::Hosts => {
+                &[Read, Write, Delete, Reveal]
+            }
             Self::Backups => &[Read, Write, Delete, Verb::Connect],
             Self::Keys => &[Read, Write, Reveal],
             Self::Images
             | Self::Volumes
             | Self::Bindings
             | Self::Projects
-            | Self::Hosts
             | Self::Members
             | Self::Pools
             | Self::Schedules

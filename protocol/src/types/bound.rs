@@ -185,6 +185,12 @@ impl<T: Bounded> Bounded for Option<T> {
     }
 }
 
+impl<T: Bounded> Bounded for Box<T> {
+    fn breaches(&self) -> Vec<SpecError> {
+        T::breaches(self)
+    }
+}
+
 impl<T: Bounded> Bounded for Vec<T> {
     fn breaches(&self) -> Vec<SpecError> {
         let within = |(at, item): (usize, &T)| {

@@ -8,12 +8,14 @@ use super::cloud_init::CloudInit;
 use super::device::{
     CdDrive, DataDisk, DiskBus, DiskOptions, DisplayKind, Firmware, Nic, NicModel, serial_of,
 };
+use super::health::HealthCheck;
 use super::platform::{
     BootDevice, Chipset, ClockOffset, CpuTopology, OsProfile, Platform, ScsiController, VideoModel,
 };
 use super::policy::{
     HaPolicy, OnDisconnect, OnDrift, OnHostShutdown, RecoveryPointObjective, StopTimeout,
 };
+use crate::blueprint::{BLUEPRINT_LABEL, BLUEPRINT_SITE_LABEL};
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::VCPUS_WITHOUT_IOMMU_MAX;
 use crate::scheduling::cloud::CloudPolicy;
@@ -39,8 +41,8 @@ sparse_struct! {
         pub cpus: VcpuCount,
         /// Memory size, rounded up to whole MiB.
         pub memory: ByteCount,
-        /// The image to boot from. It is required for a new VM and cannot be changed. A VM adopted
-        /// from an existing libvirt domain has no image, and boots from the first of its `disks`.
+        /// The image to boot from. It is required for a new VM, and only a rebuild changes it. A VM
+        /// adopted from an existing libvirt domain has no image, and boots from the first of its `disks`.
         #[serde(default)]
         pub image: Option<ImageId>,
         /// Virtual size of the root disk. The default and minimum is the size of the image's disk.
@@ -166,6 +168,9 @@ sparse_struct! {
         #[serde(default)]
         #[schema(value_type = Option<String>, example = "26h")]
         pub rpo: Option<RecoveryPointObjective>,
+        /// The check that the host runs in the guest. A rebuild or rollout fails unless it passes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub health: Option<Box<HealthCheck>>,
         /// Whether requests to delete the VM are rejected. A clone does not inherit this setting.
         #[serde(default)]
         pub delete_protection: bool,
@@ -251,6 +256,7 @@ impl VmSpec {
             ha: HaPolicy::default(),
             replicate: None,
             rpo: None,
+            health: None,
             delete_protection: false,
             stop_timeout: StopTimeout::default(),
             description: String::new(),
@@ -307,6 +313,9 @@ impl VmSpec {
         }
         if self.placement.across_sites && self.host_labels.value("site").is_some() {
             errors.push("placement/across_sites", "cannot be combined with the host label `site`");
+        }
+        if let Some(message) = self.health.as_ref().and_then(|check| check.command_error()) {
+            errors.push("health/command", message);
         }
         if let Some(message) = self.on_disconnect.error() {
             errors.push("on_disconnect", message);
@@ -532,13 +541,14 @@ impl VmSpec {
         spec
     }
 
-    /// Returns the spec for a clone, without host name, MAC addresses, host devices and volume
-    /// references.
+    /// Returns the spec for a clone, without host name, MAC addresses, host devices, volume
+    /// references and membership of a blueprint, which would prune the clone as an orphan.
     #[must_use]
     pub fn for_clone(&self) -> Self {
         let mut spec = self.clone();
         spec.delete_protection = false;
         spec.cloud_init.hostname = None;
+        spec.labels = spec.labels.with(BLUEPRINT_LABEL, None).with(BLUEPRINT_SITE_LABEL, None);
         spec.dedicated.host_devices.clear();
         for nic in &mut spec.networks {
             (nic.mac, nic.addresses) = (None, Vec::new());
@@ -556,9 +566,8 @@ impl VmSpec {
             | "replicate" | "delete_protection" | "stop_timeout" | "description" => {
                 ChangeEffect::Now
             }
-            "start_order" | "start_delay_s" | "placement" | "rpo" | "on_host_shutdown" => {
-                ChangeEffect::Now
-            }
+            "start_order" | "start_delay_s" | "placement" | "rpo" | "on_host_shutdown"
+            | "health" => ChangeEffect::Now,
             _ if matches!(
                 field.rsplit('/').next(),
                 Some("bus" | "cache" | "slot" | "pci_slot")

@@ -15,8 +15,9 @@ use crate::limits::{
     MANAGED_NETWORKS_MAX, NAMED_DEVICES_PER_HOST_MAX, NETWORK_ERROR_LEN_MAX, NETWORKS_PER_HOST_MAX,
     NUMA_NODES_PER_HOST_MAX, OBSERVED_LINKS_MAX, PCI_FUNCTIONS_MAX, PLATFORM_NAMES_MAX,
     POOL_MESSAGE_LEN_MAX, POOLS_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
-    REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, TEXT_LEN_MAX, TRASH_LISTING_BYTES_MAX,
-    USB_PER_HOST_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    REPLICAS_PER_HOST_MAX, RESTORE_ERROR_LEN_MAX, SHORT_REASON_LEN_MAX, TEXT_LEN_MAX,
+    TRASH_LISTING_BYTES_MAX, USB_PER_HOST_MAX, VM_ADDRESSES_MAX, VMS_PER_HOST_MAX,
+    VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::network::{NetworkHealth, NetworkReport};
@@ -25,7 +26,7 @@ use crate::scheduling::dedicated::DedicatedInventory;
 use crate::site::register::{Proposal, Register};
 use crate::site::transfer::{HOST_TRANSFERS_MAX, TransferOrder, TransferReport};
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
-use crate::vm::LocalOverride;
+use crate::vm::{GuestHealth, LocalOverride};
 use crate::wire::join::MemberAddress;
 use crate::wire::site::{EventNumber, SiteReport};
 use crate::wire::site_link::{LinkDemand, LinkGrant};
@@ -116,6 +117,15 @@ impl HostReport {
                 restore_error.map_or(0, String::len),
                 RESTORE_ERROR_LEN_MAX,
             )?;
+            let health = match &vm.health {
+                Some(GuestHealth::Unhealthy { reason }) => Some(reason.as_str()),
+                _ => None,
+            };
+            let download = vm.next_image.as_ref().and_then(|it| it.error.as_deref());
+            let rebuild = vm.rebuild.as_ref().and_then(|it| it.phase.failure());
+            for reason in [health, download, rebuild].into_iter().flatten() {
+                check_count("reason bytes", reason.len(), SHORT_REASON_LEN_MAX)?;
+            }
             check_count("addresses", vm.addresses.len(), VM_ADDRESSES_MAX)?;
             check_count("missing disks", vm.missing_disks.len(), DISKS_MAX + 2)?;
             match &vm.migration_outcome {

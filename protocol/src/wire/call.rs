@@ -235,6 +235,8 @@ pub enum CallRequest {
     ConnectReplica(Box<crate::storage::replica::ReplicaConnection>),
     /// Asks the migration destination to open its synchronous replica as the VM's disks.
     ShareReplica { vm: VmId, attempt: u32 },
+    /// Asks an agent for entries of its host's systemd journal.
+    Journal(Box<super::journal::JournalQuery>),
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -337,6 +339,8 @@ pub enum CallResponse {
     Drives(Box<crate::storage::drive::HostDrives>),
     /// The callee's port for each disk of [`CallRequest::ConnectReplica`].
     ReplicaPorts(Vec<u16>),
+    /// The response to [`CallRequest::Journal`].
+    Journal(Box<super::journal::JournalPage>),
 }
 
 /// Result of a command that was forwarded to the leader.

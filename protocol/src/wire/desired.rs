@@ -26,9 +26,10 @@ use crate::storage::image::{ImageBoot, ImageFile};
 use crate::storage::missing::DiskIds;
 use crate::storage::pool::DesiredPool;
 use crate::storage::replica::{DesiredReplica, ReplicatedDisks, ReplicationSide};
+use crate::vm::rebuild::{DesiredRebuild, ImageDownload, RebuildPhase, RebuildProgress};
 use crate::vm::{
-    DiskOrigin, DiskRetention, HaPolicy, HardwareVersion, Nic, OnDisconnect, OneShotAction,
-    PlatformPin, StopMode, TargetState, VmSpec, VmState,
+    DiskOrigin, DiskRetention, GuestHealth, HaPolicy, HardwareVersion, Nic, OnDisconnect,
+    OneShotAction, PlatformPin, StopMode, TargetState, VmSpec, VmState,
 };
 use crate::wire::site::{DesiredSite, FailoverPlan};
 use crate::{ClusterId, Generation, HostId, Name, ObjectId, Timestamp, VmId};
@@ -69,6 +70,12 @@ pub struct DesiredVm {
     /// The image that the VM boots from. `None` if the VM is an existing libvirt domain that
     /// NovaCron took over.
     pub boot: Option<ImageBoot>,
+    /// The image for a rebuild, which the host downloads while the guest runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_image: Option<Box<ImageBoot>>,
+    /// The order to rebuild the VM from `next_image`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<Box<DesiredRebuild>>,
     /// The images in the VM's CD drives.
     #[serde(default, skip_serializing_if = "is_default")]
     pub media: Vec<ImageBoot>,
@@ -143,6 +150,30 @@ impl DesiredVm {
     /// Iterates over the images that the VM needs: its boot image and its CD images.
     pub fn images(&self) -> impl Iterator<Item = &ImageBoot> {
         self.boot.iter().chain(&self.media)
+    }
+
+    /// Like [`Self::images`], with those that a rebuild may need.
+    pub fn wanted_images(&self) -> impl Iterator<Item = &ImageBoot> {
+        let previous = self.rebuild.as_ref().map(|rebuild| &rebuild.previous);
+        self.images().chain(self.next_image.as_deref()).chain(previous)
+    }
+
+    /// Whether a rebuild has been ordered, and this host has not ended it.
+    pub fn is_rebuilding(&self) -> bool {
+        self.rebuild.as_ref().is_some_and(|rebuild| !rebuild.phase.has_ended())
+    }
+
+    /// Gives the VM the image that it has in `phase` of its rebuild.
+    pub fn enter_rebuild_phase(&mut self, phase: RebuildPhase) {
+        let Some((rebuild, next)) = self.rebuild.as_mut().zip(self.next_image.as_deref()) else {
+            return;
+        };
+        let boot = if phase.uses_next_image() { next } else { &rebuild.previous };
+        (self.spec.image, self.boot) = (Some(boot.image), Some(boot.clone()));
+        if phase.has_begun() {
+            self.rollbacks = rebuild.rollbacks;
+        }
+        rebuild.phase = phase;
     }
 
     /// Describes the disks that the VM's replica must be a copy of.
@@ -321,6 +352,15 @@ pub struct ObservedVm {
     /// Number of snapshots. Release 0.2.0 reported only `has_snapshots`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: u32,
+    /// The health of a running guest that has a health check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<GuestHealth>,
+    /// The result of downloading [`DesiredVm::next_image`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_image: Option<Box<ImageDownload>>,
+    /// Progress of [`DesiredVm::rebuild`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<Box<RebuildProgress>>,
 }
 
 impl ObservedVm {
@@ -350,6 +390,9 @@ impl ObservedVm {
             restore: None,
             disk_move: None,
             missing_disks: Vec::new(),
+            health: None,
+            next_image: None,
+            rebuild: None,
         }
     }
 }

@@ -620,6 +620,13 @@ samples!(request: CallRequest {
         CallRequest::ShareUplink { site: "shop".to_owned(), class: TransferClass::Replica, vm: vm() },
     "site-queue": CallRequest::SiteQueue { .. } => CallRequest::SiteQueue { site: "shop".to_owned() },
     "drives": CallRequest::Drives => CallRequest::Drives,
+    "journal": CallRequest::Journal(_) => CallRequest::Journal(Box::new(novacron_protocol::wire::journal::JournalQuery {
+        unit: Some("ssh".to_owned()),
+        priority: 4,
+        boot: Some(1),
+        after: None,
+        lines: 100,
+    })),
     "format-drives": CallRequest::FormatDrives(_) =>
         CallRequest::FormatDrives(Box::new(novacron_protocol::storage::drive::FormatDrives {
             drives: vec!["sdb".to_owned()],
@@ -811,6 +818,7 @@ samples!(response: CallResponse {
     "site-queue": CallResponse::SiteQueue(_) => CallResponse::SiteQueue(Default::default()),
     "replica-ports": CallResponse::ReplicaPorts(_) => CallResponse::ReplicaPorts(vec![21_001]),
     "drives": CallResponse::Drives(_) => CallResponse::Drives(Box::default()),
+    "journal": CallResponse::Journal(_) => CallResponse::Journal(Box::default()),
     "not-connected": CallResponse::NotConnected => CallResponse::NotConnected,
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::ops::RangeInclusive;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use novacron_protocol::ByteCount;
@@ -87,6 +88,24 @@ impl DiskSummary {
         let has_backing_file = number(head, 8, 8)? != 0 || number(head, 16, 4)? != 0;
         Ok(Self { virtual_size: ByteCount(number(head, 24, 8)?), has_backing_file })
     }
+}
+
+/// Reads the name of the backing file of the disk at `path`, if it has one.
+///
+/// # Errors
+/// As [`DiskSummary::read`], or if the name lies outside the file.
+pub fn backing_file_name(path: &Path) -> io::Result<Option<String>> {
+    /// The limit of the qcow2 specification.
+    const NAME_BYTES_MAX: u64 = 1023;
+    if !DiskSummary::read(path)?.has_backing_file {
+        return Ok(None);
+    }
+    let (file, mut head) = (File::open(path)?, [0; 20]);
+    file.read_exact_at(&mut head, 0)?;
+    let field = |at, len| number(&head, at, len).map_err(io::Error::other);
+    let mut name = vec![0; field(16, 4)?.min(NAME_BYTES_MAX) as usize];
+    file.read_exact_at(&mut name, field(8, 8)?)?;
+    Ok(Some(String::from_utf8_lossy(&name).into_owned()))
 }
 
 /// Returns the incompatible feature bits.

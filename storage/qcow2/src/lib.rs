@@ -9,8 +9,8 @@ mod tables;
 
 use novacron_protocol::ByteCount;
 
-pub use header::DiskSummary;
 use header::Header;
+pub use header::{DiskSummary, backing_file_name};
 
 /// The first bytes of a qcow2 file.
 pub const MAGIC: &[u8] = b"QFI\xfb";

@@ -8,12 +8,19 @@ use super::{HostReconciler, ManagedVm};
 use crate::vm::transition::VmPhase;
 
 impl HostReconciler {
-    /// Whether the disks of `vm` are complete, and are to stay on this host.
+    /// Whether the disks of `vm` may be sent to its replica. The replica's host has the previous image
+    /// until the control plane has heard of the end of a rebuild.
     pub fn may_replicate(&self, vm: VmId) -> bool {
+        self.has_steady_disks(vm) && self.vm(vm).is_some_and(|(vm, _)| vm.rebuild.is_none())
+    }
+
+    /// Whether the disks of `vm` are complete, and are to stay on this host.
+    fn has_steady_disks(&self, vm: VmId) -> bool {
         use VmPhase::{Absent, Prepared, Preparing, Removed};
         self.vm(vm).is_some_and(|(vm, phase)| {
             !matches!(phase, Absent | Preparing | Prepared | Removed)
                 && vm.origin == DiskOrigin::Image
+                && !vm.is_rebuilding()
                 && !self.is_restoring_locally(vm.id)
                 && vm.migration_role.is_resident()
                 && vm.target != TargetState::Absent
@@ -26,10 +33,10 @@ impl HostReconciler {
         self.vms.get(&vm).is_some_and(|entry| entry.reconciler.awaits_disk_change())
     }
 
-    /// Like [`Self::may_replicate`], but the disks must also be known to be current. No receiver
+    /// Whether the disks of `vm` are complete, and known to be current. No receiver
     /// would refuse a backup of stale disks, and it would count as the VM's latest.
     pub fn may_back_up(&self, vm: VmId) -> bool {
-        self.may_replicate(vm)
+        self.has_steady_disks(vm)
             && self.vm(vm).is_some_and(|(vm, _)| vm.disk_move.is_none())
             && !self.may_have_failed_over(vm)
     }

@@ -240,16 +240,18 @@ impl HostReconciler {
         dropped.map_or(Ok(()), |(vm, _)| Err(DesiredRejection::UnawareOfTakeover(vm)))
     }
 
-    /// Returns the desired set after the takeovers that are in the journal, with the removals of
-    /// stray domains.
+    /// Returns the desired set after the takeovers and rebuilds that are in the journal, with the
+    /// removals of stray domains.
     pub(super) fn follow_takeovers(&mut self) -> Arc<DesiredSet> {
         let (assigned, takeovers) = (&self.assigned, self.site.takeovers());
-        let is_unchanged = takeovers.is_empty() && self.strays.removals.is_empty();
+        let is_unchanged =
+            takeovers.is_empty() && self.strays.removals.is_empty() && self.rebuilds.is_empty();
         if is_unchanged && assigned.standby.is_empty() && self.desired.local_changes == 0 {
             return Arc::clone(assigned);
         }
         let mut set = takeover::apply(assigned, self.site.host(), takeovers);
         self.strays.add_removals(&mut set);
+        self.apply_rebuilds(&mut set);
         if set.generation == self.desired.generation {
             set.local_changes = self.desired.local_changes + 1;
         }
@@ -426,4 +428,5 @@ fn may_be_claimed(vm: &DesiredVm, sent: &SentReplicas) -> bool {
         && vm.origin == DiskOrigin::Image
         && vm.migration_role.is_resident()
         && vm.disk_move.is_none()
+        && vm.rebuild.is_none()
 }

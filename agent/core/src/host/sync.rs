@@ -143,6 +143,7 @@ impl HostReconciler {
     pub(super) fn review_sync_replicas(&mut self) {
         let subject_of = |vm: &DesiredVm| {
             let is_steady = vm.origin == DiskOrigin::Image
+                && vm.rebuild.is_none()
                 && vm.migration_role.is_resident()
                 && vm.target != TargetState::Absent
                 && !self.is_restoring_locally(vm.id)

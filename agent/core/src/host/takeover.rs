@@ -39,6 +39,7 @@ pub(super) fn apply(
             migration_role: MigrationRole::Resident,
             action: None,
             disk_move: None,
+            rebuild: None,
             migrates_to_replica: false,
             cluster_move: None,
             ..vm.clone()

@@ -3,6 +3,7 @@
 mod double_run;
 mod drift;
 mod local_restore;
+mod rebuild;
 mod scheduled;
 mod shutdown;
 mod storage;
@@ -534,7 +535,9 @@ impl HostModel {
             VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_) => {
                 unreachable!("this test has no migrations")
             }
-            VmTask::Save(_) => unreachable!("this test never shuts the host down"),
+            VmTask::Save(_) | VmTask::CommitRebuild(_) => {
+                unreachable!("this test has no such task")
+            }
             VmTask::Define(_) => {
                 self.domains.entry(vm).or_insert(DomainState::Off);
             }
@@ -602,7 +605,9 @@ impl HostModel {
                 assert_eq!(desired.target, TargetState::Running);
                 assert!(!restart_owed, "starts before the restart is journalled");
             }
-            VmTask::Save(_) => unreachable!("this test never shuts the host down"),
+            VmTask::Save(_) | VmTask::CommitRebuild(_) => {
+                unreachable!("this test has no such task")
+            }
             VmTask::Prepare(with) | VmTask::Define(with) => assert_eq!(**with, *desired),
             VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_) => {
                 unreachable!("this test has no migrations")

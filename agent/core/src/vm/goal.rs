@@ -24,6 +24,7 @@ impl VmReconciler {
             (TargetState::Stopped, _) => VmGoal::Stop(mode),
             // Stop a paused guest too: it has its disks open and could be resumed outside NovaCron.
             (TargetState::Running | TargetState::Paused, Some(held)) => VmGoal::Stop(held),
+            _ if self.exchanges_root() => VmGoal::Stop(mode),
             (TargetState::Paused, None) => VmGoal::Pause,
             (TargetState::Running, None) if self.desired.restarts > self.journaled.restarts => {
                 VmGoal::Restart(mode)

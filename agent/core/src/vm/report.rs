@@ -3,6 +3,7 @@
 use novacron_protocol::Name;
 use novacron_protocol::backup::catalog::ROOT_DISK;
 use novacron_protocol::vm::VmState;
+use novacron_protocol::vm::rebuild::RebuildProgress;
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 
 use super::retry::RetryKind;
@@ -74,6 +75,11 @@ impl VmReconciler {
             restore: None,
             disk_move: self.move_outcome().cloned().map(Box::new),
             missing_disks,
+            health: (self.desired.spec.health.is_some() && state == VmState::Running)
+                .then(|| self.health.health().clone()),
+            next_image: None,
+            rebuild: (self.desired.rebuild.as_ref())
+                .map(|it| Box::new(RebuildProgress { id: it.id, phase: it.phase.clone() })),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use novacron_protocol::Name;
-use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_protocol::limits::{SHORT_REASON_LEN_MAX, TEXT_LEN_MAX};
 use novacron_protocol::types::backoff::Backoff;
 
 use super::transition::VmStep;
@@ -42,9 +42,12 @@ pub(super) const CRASHED_BACKOFF: Backoff =
 
 /// Shortens the reason for a failure to the length that a report allows.
 pub(super) fn truncate_reason(mut text: String) -> String {
-    if text.len() > TEXT_LEN_MAX {
-        let end = (0..=TEXT_LEN_MAX).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
-        text.truncate(end);
-    }
+    text.truncate(text.floor_char_boundary(TEXT_LEN_MAX));
+    text
+}
+
+/// Like [`truncate_reason`], for the failure of a health check, download or rebuild.
+pub(crate) fn shorten_reason(mut text: String) -> String {
+    text.truncate(text.floor_char_boundary(SHORT_REASON_LEN_MAX));
     text
 }

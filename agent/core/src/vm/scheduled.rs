@@ -39,5 +39,6 @@ impl VmReconciler {
             && self.is_settled()
             && self.has_domain()
             && !has_action
+            && !self.desired.is_rebuilding()
     }
 }

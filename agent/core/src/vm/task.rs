@@ -10,8 +10,8 @@ use novacron_protocol::{Generation, Name};
 #[derive(Debug, Clone, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VmTask {
-    /// Fetch the image files and create the VM's directory and disks. Never replaces an existing
-    /// disk.
+    /// Fetch the image files and create the VM's directory and disks. Replaces an existing disk
+    /// only for a restore or rebuild.
     Prepare(Arc<DesiredVm>),
     /// Define or redefine the libvirt domain.
     Define(Arc<DesiredVm>),
@@ -30,6 +30,8 @@ pub enum VmTask {
     /// Carry out the current phase of the VM's disk move. The outcomes `Done` and `Rejected` are
     /// final; any other is retried.
     MoveDisk(Arc<DesiredVm>),
+    /// Move the root disk that a rebuild has replaced to the trash.
+    CommitRebuild(Arc<DesiredVm>),
     /// Resume the paused guest.
     Resume,
     /// Suspend the guest's vCPUs.

@@ -31,6 +31,8 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         rollbacks: 0,
         epoch: 0,
         disk_move: None,
+        next_image: None,
+        rebuild: None,
         restore: None,
         pin: None,
         revision: Generation(1),

@@ -71,7 +71,11 @@ impl ReplicaStore {
             }
             let base = vm.boot_disk().filter(|_| file.role == ReplicaFileRole::Root);
             let base = base.map(|image| (image, images.path(image.digest)));
-            move_into_place(&dir.join(numbered(*number, file)), target, base)?;
+            let from = dir.join(numbered(*number, file));
+            // A root disk from before a rebuild goes to the trash, and must not hold up the data disks.
+            if base.as_ref().is_none_or(|(image, _)| !qemu_img::is_on_other_image(&from, image)) {
+                move_into_place(&from, target, base)?;
+            }
         }
         self.move_to_trash(&lock, vm.project.clone(), true)
     }

@@ -53,6 +53,7 @@ impl VmActions {
             || !desired.spec.disks.is_empty();
         match (&schedule.settings.action, desired.target) {
             _ if desired.origin != DiskOrigin::Image => skip("is being cloned or restored"),
+            _ if desired.is_rebuilding() => skip("is being rebuilt"),
             (Backup { .. } | Snapshot { .. }, _) if self.workers.hypervisor().cloud().is_some() => {
                 Err(AttemptError::failed("a cloud host supports neither backups nor snapshots"))
             }

@@ -81,8 +81,9 @@ impl DiskCopier {
         tracking: &Tracking,
         cancellation: &CancellationToken,
     ) -> CaptureResult<Capture> {
-        if vm.origin != DiskOrigin::Image || !vm.migration_role.is_resident() {
-            let text = "the VM is being migrated, cloned or restored";
+        if vm.origin != DiskOrigin::Image || !vm.migration_role.is_resident() || vm.is_rebuilding()
+        {
+            let text = "the VM is being migrated, cloned, restored or rebuilt";
             return Err(CaptureError::Interrupted(text.to_owned()));
         }
         let preemption = CancellationToken::new();

@@ -9,7 +9,7 @@ use novacron_protocol::{ByteCount, Name, VmId};
 
 use super::{DISK, VmFiles, data_disk_file, data_disk_name, disk, is_incoming, pools_in};
 use crate::backend::{CachedImage, PoolDisk, PoolKey};
-use crate::disk::{StorageError, StorageResult};
+use crate::disk::{StorageError, StorageResult, qemu_img};
 use crate::storage::images::ImageStore;
 
 /// The most by which a migration source can make a disk larger than its spec says.
@@ -106,6 +106,11 @@ impl VmFiles {
             return Ok(());
         }
         if exists {
+            // The control plane may never have heard of a rebuild, as after the loss of a host.
+            // Everything that copies the disk assumes that it has this image or none.
+            if root.location().file().is_some_and(|it| qemu_img::is_on_other_image(it, &base.0)) {
+                root.backend.flatten(&root.key)?;
+            }
             return vm.spec.disk.map_or(Ok(()), |size| root.backend.grow(&root.key, size));
         }
         self.check_not_lost(vm, &root)?;

@@ -209,10 +209,17 @@ impl VmFiles {
     }
 
     /// Adds the digests of the VM's image files to its `bases` file, which protects those images
-    /// from garbage collection. Entries are never removed, because an existing disk may still use
+    /// from garbage collection. Earlier entries stay, because an existing disk may still use
     /// an earlier image as its backing file.
     pub(super) fn add_bases(&self, vm: &DesiredVm) -> io::Result<()> {
         self.keep_images(vm.id, vm.images().flat_map(|image| &image.files).map(|file| file.digest))
+    }
+
+    /// Removes the earlier entries, for a VM that has no snapshots and no disk on an earlier image.
+    pub(super) fn reset_bases(&self, vm: &DesiredVm) -> io::Result<()> {
+        let files = vm.images().flat_map(|image| &image.files);
+        let text: String = files.map(|file| format!("{}\n", file.digest)).collect();
+        files::replace(&self.of(vm.id).join(BASES), text.as_bytes(), files::Fsync::Yes)
     }
 
     /// Protects image files from garbage collection for as long as the VM is on this host.

@@ -27,7 +27,7 @@ use crate::files::{self, Fsync};
 const RECORD: &str = "restore";
 const RECORD_FORMAT: u16 = 1;
 const STAGED: &str = "restoring";
-const REPLACED: &str = "replaced";
+pub(super) const REPLACED: &str = "replaced";
 /// Holds the id of a running restore that is not in the desired state, so that nothing resumes it.
 const LOCAL_MARKER: &str = "local-restore";
 /// Holds the id of the latest such restore that has replaced the disks.
@@ -47,6 +47,11 @@ impl RestoredDisk {
     /// Returns where the new disk is written.
     pub(crate) fn staged(&self) -> PoolDisk {
         with_extension(&self.stored, STAGED)
+    }
+
+    /// Returns where the disk is once the restore or rebuild `id` has replaced it.
+    pub(super) fn replaced_by(&self, id: OperationId) -> PoolDisk {
+        with_extension(&self.stored, &replaced(id))
     }
 }
 

@@ -51,7 +51,7 @@ impl VmFiles {
         if !is_marked {
             self.set_pinned(&parts, true)?;
             let prepare = || {
-                self.check_entry(&parts, mode)?;
+                self.check_entry(vm, &parts, mode)?;
                 match mode {
                     TrashUse::Copy => Ok(self.copy_entry(vm, &parts, images, observer)?),
                     TrashUse::Replace => self.release_snapshots(vm.id, hypervisor),
@@ -89,7 +89,12 @@ impl VmFiles {
         })
     }
 
-    fn check_entry(&self, parts: &[StoredPart], mode: TrashUse) -> StorageResult<()> {
+    fn check_entry(
+        &self,
+        vm: &DesiredVm,
+        parts: &[StoredPart],
+        mode: TrashUse,
+    ) -> StorageResult<()> {
         let refuse = |text: &str| Err(StorageError::Refused(text.to_owned()));
         let mut is_whole = !parts.is_empty() && parts.iter().all(|(_, it)| it.parts <= parts.len());
         for (pool, record) in parts {
@@ -99,6 +104,10 @@ impl VmFiles {
                         return refuse(
                             "a live restore had not completed these disks; restore its backup",
                         );
+                    }
+                    Some(stored) if mode == TrashUse::Replace && is_on_other_image(vm, &stored) => {
+                        let hint = "rebuild the VM from that image first, or restore a new VM";
+                        return refuse(&format!("{}; {hint}", qemu_img::OTHER_IMAGE));
                     }
                     stored => is_whole &= stored.is_some(),
                 }
@@ -214,7 +223,7 @@ impl VmFiles {
             self.volumes.attach(volume, &to)?;
         }
         let needs_base = is_overlay(&to, record) || (record.snapshots_need_base && to.exists()?);
-        match base_of(vm, images) {
+        match base_of(vm, images).filter(|_| !is_on_other_image(vm, &to)) {
             Some(base) if disk.name.is_none() && needs_base => {
                 // A corrupt disk shows at the VM's start, and must not hold up its other files.
                 let is_corrupt = || to.location().file().is_some_and(qemu_img::is_corrupt);
@@ -256,7 +265,8 @@ impl VmFiles {
             };
             let from = self.source_of(to.pool.as_ref(), record, disk)?.ok_or_else(gone)?;
             let needs_base = disk.name.is_none() && is_overlay(&from, record);
-            let base = base_of(vm, images).filter(|_| needs_base);
+            // The copy of a disk from before a rebuild gets the data of that disk's own image.
+            let base = base_of(vm, images).filter(|_| needs_base && !is_on_other_image(vm, &from));
             if let Some((image, path)) = &base {
                 qemu_img::set_backing_file(from.location().require_file()?, image, path)?;
             } else if needs_base
@@ -286,6 +296,12 @@ impl VmFiles {
 fn is_overlay(root: &PoolDisk, record: &TrashRecord) -> bool {
     let has_backing = root.location().file().and_then(|it| qemu_img::has_backing_file(it).ok());
     has_backing.is_some_and(|has| has || record.part.kind == TrashKind::Replica)
+}
+
+fn is_on_other_image(vm: &DesiredVm, disk: &PoolDisk) -> bool {
+    let location = disk.location();
+    (location.file().zip(vm.boot_disk()))
+        .is_some_and(|(it, image)| qemu_img::is_on_other_image(it, image))
 }
 
 fn base_of(vm: &DesiredVm, images: &ImageStore) -> Option<CachedImage> {

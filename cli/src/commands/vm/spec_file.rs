@@ -8,11 +8,12 @@ use std::path::Path;
 
 use novacron_api::image::ImageView;
 use novacron_client::Client;
+use novacron_manifest as manifest;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value};
 
 use crate::error::{CliError, CliResult};
-use crate::{manifest, resolve};
+use crate::resolve;
 
 /// A parsed VM spec file.
 #[derive(Debug, Default, serde::Deserialize)]
@@ -22,12 +23,6 @@ pub(crate) struct SpecFile {
     pub(crate) spec: Map<String, Value>,
 }
 
-/// The default CPU count and memory are enough for a small Linux guest.
-const CPUS: u32 = 1;
-const MEMORY: ByteCount = ByteCount::mib(512);
-/// The minimum that the installer of Windows 11 accepts.
-const WINDOWS_CPUS: u32 = 2;
-const WINDOWS_MEMORY: ByteCount = ByteCount::gib(4);
 /// Names of fields, at any depth, that hold a byte count.
 pub(super) const SIZES: [&str; 6] =
     ["memory", "memory_max", "memory_hotplug_max", "disk", "size", "bytes_per_second"];
@@ -44,7 +39,7 @@ impl SpecFile {
     /// Renders a spec from the API as TOML.
     pub(super) fn render(name: &Name, spec: &Value, client: &Client) -> CliResult<String> {
         let mut spec = spec.clone();
-        for field in spec.as_object_mut().into_iter().flat_map(image_fields) {
+        for field in spec.as_object_mut().into_iter().flat_map(manifest::image_fields) {
             if let Value::String(id) = field
                 && let Ok(image) = client.get::<ImageView>(&format!("/images/{id}"))
             {
@@ -67,58 +62,9 @@ pub(crate) fn complete_spec(
     spec: &mut Map<String, Value>,
     current: &Value,
 ) -> CliResult {
-    fill_sizes(spec);
-    fill_cache_modes(spec, current);
-    // A user may edit a VM without the permission to read the images that it already has.
-    let mut stored = current.as_object().cloned().unwrap_or_default();
-    let kept: Vec<Value> = image_fields(&mut stored).into_iter().map(Value::take).collect();
-    for field in image_fields(spec).into_iter().filter(|field| !kept.contains(field)) {
-        if let Value::String(text) = field {
-            *text = resolve::find::<ImageView>(client, text)?.view.meta.id.to_string();
-        }
-    }
-    Ok(())
-}
-
-fn fill_sizes(spec: &mut Map<String, Value>) {
-    let is_windows = spec.get("os").is_some_and(|os| os == "windows");
-    let (cpus, memory) = if is_windows { (WINDOWS_CPUS, WINDOWS_MEMORY) } else { (CPUS, MEMORY) };
-    spec.entry("cpus").or_insert(cpus.into());
-    spec.entry("memory").or_insert(memory.0.into());
-}
-
-/// Gives each disk without a cache mode `auto`. The API's default is `writeback`, and a disk that has
-/// it in `current` keeps it, so that an unchanged file changes no VM.
-fn fill_cache_modes(spec: &mut Map<String, Value>, current: &Value) {
-    let fill = |disk: &mut Value, old: Option<&Value>| {
-        let keeps_writeback = old.is_some_and(|old| old["cache"] == "writeback");
-        if let Value::Object(disk) = disk {
-            disk.entry("cache")
-                .or_insert(if keeps_writeback { "writeback" } else { "auto" }.into());
-        }
-    };
-    fill(spec.entry("root").or_insert_with(|| Map::new().into()), current.get("root"));
-    for disk in spec.get_mut("disks").and_then(Value::as_array_mut).into_iter().flatten() {
-        let mut old = current["disks"].as_array().into_iter().flatten();
-        let old = old.find(|old| old["name"] == disk["name"]);
-        fill(disk, old);
-    }
-}
-
-/// Returns the fields of `spec` that refer to an image.
-fn image_fields(spec: &mut Map<String, Value>) -> Vec<&mut Value> {
-    let mut fields = Vec::new();
-    for (name, value) in spec {
-        match name.as_str() {
-            "image" => fields.push(value),
-            "cdroms" => {
-                let drives = value.as_array_mut().into_iter().flatten();
-                fields.extend(drives.filter_map(|drive| drive.get_mut("image")));
-            }
-            _ => {}
-        }
-    }
-    fields
+    manifest::complete_vm_spec(spec, current, |image| {
+        Ok(resolve::find::<ImageView>(client, image)?.view.meta.id)
+    })
 }
 
 /// Removes nulls, which TOML cannot represent, and formats sizes with units.
@@ -172,24 +118,6 @@ mod tests {
     }
 
     #[test]
-    fn omitted_cache_mode_is_auto_unless_the_disk_has_the_default_of_the_api() {
-        let disk = |name, cache| json!({ "name": name, "cache": cache });
-        let text = "disks = [{ name = 'new' }, { name = 'old' }, { name = 'tmp' }, { name = 'set', cache = 'none' }]";
-        let mut spec = parse(text).unwrap().spec;
-        fill_cache_modes(
-            &mut spec,
-            &json!({ "disks": [disk("old", "writeback"), disk("tmp", "unsafe")] }),
-        );
-        let disks = [
-            disk("new", "auto"),
-            disk("old", "writeback"),
-            disk("tmp", "auto"),
-            disk("set", "none"),
-        ];
-        assert_eq!(json!(spec), json!({ "root": { "cache": "auto" }, "disks": disks }));
-    }
-
-    #[test]
     fn parse_errors_name_the_line() {
         let error = parse("cpus = 1\nmemory = 2GiB\n").unwrap_err();
         assert!(error.contains("line 2: "), "{error}");
@@ -217,12 +145,5 @@ mod tests {
         size = "2"
         "#);
         assert_eq!("1000001B".parse(), Ok(ByteCount(1_000_001)));
-    }
-
-    #[test]
-    fn windows_defaults_to_the_sizes_that_its_installer_requires() {
-        let mut spec = parse("os = 'windows'").unwrap().spec;
-        fill_sizes(&mut spec);
-        assert_eq!(json!(spec), json!({ "os": "windows", "cpus": 2, "memory": 4_u64 << 30 }));
     }
 }

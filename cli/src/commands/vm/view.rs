@@ -10,7 +10,7 @@ use novacron_api::vm::{
 };
 use novacron_protocol::storage::encryption::VmEncryption;
 use novacron_protocol::vm::{
-    ChangeEffect, GuestIdentity, Nic, OnHostShutdown, OsProfile, VmStatus,
+    ChangeEffect, GuestHealth, GuestIdentity, Nic, OnHostShutdown, OsProfile, VmStatus,
 };
 use novacron_protocol::{ByteCount, Name};
 
@@ -158,6 +158,13 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
     if !vm.spec.dedicated.is_empty() {
         fields.push("dedicated", Cell::new(&vm.spec.dedicated));
         fields.push("assigned", Cell::or_dash(vm.dedicated.as_ref()));
+    }
+    if let Some(health) = &vm.health {
+        let is_bad = matches!(health, GuestHealth::Unhealthy { .. });
+        fields.push("health", Cell::toned(health, if is_bad { Tone::Bad } else { Tone::Plain }));
+    }
+    if let Some(image) = &vm.next_image {
+        fields.push("next image", Cell::new(image));
     }
     if let Some(restore) = &vm.restore {
         fields.push("restore", Cell::new(restore));

@@ -159,17 +159,19 @@ impl Transaction<'_> {
     /// Ends an operation. Has no effect if the operation has already ended.
     pub(crate) fn end_operation(&mut self, id: OperationId, status: OperationStatus) {
         let Some(operation) = self.operation(id).filter(|it| it.is_open()) else { return };
-        let kind = operation.spec.kind;
+        let OperationSpec { kind, subject, .. } = operation.spec;
         let mut message = format!("{kind} {status}");
         let warning = operation.status.warning.clone();
         if let Some(reason) = status.reason().or(warning.as_deref()) {
             message = format!("{message}: {reason}");
         }
-        if let (OperationSubject::Vm(vm), OperationStatus::Failed { .. }) =
-            (operation.spec.subject, &status)
+        if let (OperationSubject::Vm(vm), OperationStatus::Failed { .. }) = (subject, &status)
             && operation.status.queued.is_none()
         {
             self.drop_action(vm);
+        }
+        if let (OperationKind::RebuildVm, OperationSubject::Vm(vm)) = (kind, subject) {
+            self.drop_next_image(vm);
         }
         self.events.count_operation(kind, &status);
         let finished_at = Some(self.clock);
@@ -224,6 +226,11 @@ impl Transaction<'_> {
             }
             (OperationKind::RestoreVm | OperationKind::TestBackup, Subject::Vm(vm)) => {
                 return self.cancel_restore(vm, reason);
+            }
+            (OperationKind::RebuildVm, Subject::Vm(vm)) => {
+                if !self.cancel_rebuild(vm) {
+                    self.end_operation(id, cancelled);
+                }
             }
             (OperationKind::DeleteVm, Subject::Vm(vm)) => {
                 self.end_operation(id, cancelled);
@@ -292,6 +299,9 @@ impl Transaction<'_> {
                     (OperationKind::RecoverVm, OperationSubject::Vm(vm)) => {
                         self.update_vm(vm, StoredVmStatus::withdraw_recreation);
                         self.touch(vm);
+                    }
+                    (OperationKind::RebuildVm, OperationSubject::Vm(vm)) => {
+                        self.cancel_rebuild(vm);
                     }
                     (_, OperationSubject::Backup(backup)) => self.expire_backup(backup, &reason),
                     (OperationKind::TestBackup, OperationSubject::Vm(vm)) => {

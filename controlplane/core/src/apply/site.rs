@@ -59,7 +59,9 @@ impl Lifecycle for SiteSpec {
         }
         tx.resources.tokens.remove_where(|token| token.spec.site.as_ref() == Some(&site.meta.name));
         tx.resources.site_credentials.remove_where(|it| it.spec.site == site.meta.name);
-        Ok(tx.delete(site))
+        let outcome = tx.delete(site);
+        tx.select_site(&site.meta.name);
+        Ok(outcome)
     }
 }
 
@@ -127,7 +129,8 @@ impl Transaction<'_> {
             let id = ObjectId::from_uuid(derived_id(first.as_uuid(), site.as_bytes()));
             let message =
                 format!("site {name} created for {}", self.host(first).expect("it is a member"));
-            let _ = self.create(&Manifest::new(id, name, SiteSpec::default()), message);
+            let _ = self.create(&Manifest::new(id, name.clone(), SiteSpec::default()), message);
+            self.select_site(&name);
         }
     }
 

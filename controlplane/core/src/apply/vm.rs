@@ -7,6 +7,7 @@ mod migration;
 mod missing_disks;
 mod network;
 mod pin;
+mod rebuild;
 mod rename;
 mod replica;
 mod report;
@@ -194,6 +195,7 @@ impl Transaction<'_> {
         self.begin_operation(operation, intent.kind, OperationSubject::Vm(id))?;
         if action.request() == VmRequest::ForceStop {
             self.cancel_queue(id, &format!("superseded by the forced stop {operation}"));
+            self.cancel_rebuild(id);
         }
         self.update_preemption(id, action);
         let unused = self.first_unused_action();

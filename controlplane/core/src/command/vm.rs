@@ -5,7 +5,7 @@ use novacron_protocol::storage::disk_move::MoveDisks;
 use novacron_protocol::storage::missing::DiskSource;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{ConsoleKind, LocalOverride, TargetState, VmSpec};
-use novacron_protocol::{HostId, LogIndex, Name, ObjectId, OperationId, VmId};
+use novacron_protocol::{HostId, ImageId, LogIndex, Name, ObjectId, OperationId, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::resources::vm::action::VmAction;
@@ -74,6 +74,8 @@ pub enum VmCommand {
         operation: Option<OperationId>,
         expected: Option<LogIndex>,
     },
+    /// Replaces a VM's root disk by a new one from `image`.
+    Rebuild { vm: VmId, image: ImageId, operation: OperationId, expected: Option<LogIndex> },
 }
 
 impl VmCommand {
@@ -83,6 +85,7 @@ impl VmCommand {
                 vm.spec.version()
             }
             Self::SetSpec { spec, .. } => spec.version(),
+            Self::Rebuild { .. } => Version::FEDERATION,
             Self::SetTarget { action, .. } => match action {
                 VmAction::Start
                 | VmAction::Stop(_)

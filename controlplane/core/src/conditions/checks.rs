@@ -9,7 +9,7 @@ use novacron_protocol::storage::drive::DriveFault;
 use novacron_protocol::storage::encryption::{SiteEncryption, VmEncryption};
 use novacron_protocol::storage::missing::name_disks;
 use novacron_protocol::storage::pool::PoolHealth;
-use novacron_protocol::vm::{TargetState, VmState, VmStatus};
+use novacron_protocol::vm::{GuestHealth, TargetState, VmState, VmStatus};
 use novacron_protocol::{Millis, UtcTime};
 
 use super::{Condition, Survey};
@@ -164,6 +164,11 @@ pub(super) fn vm_failed(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
 pub(super) fn vm_disks_missing(_: &Survey<'_>, vm: &Vm) -> Option<String> {
     let disks = vm.missing_disks();
     (!disks.is_empty()).then(|| format!("{vm} cannot start: its host lacks {}", name_disks(disks)))
+}
+
+pub(super) fn vm_unhealthy(survey: &Survey<'_>, vm: &Vm) -> Option<String> {
+    let health = vm.health().filter(|it| matches!(it, GuestHealth::Unhealthy { .. }))?;
+    survey.state.host_of(vm)?.is_connected().then(|| format!("the guest of {vm} is {health}"))
 }
 
 pub(super) fn vm_unplaced(survey: &Survey<'_>, vm: &Vm) -> Option<String> {

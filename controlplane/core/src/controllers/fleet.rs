@@ -35,8 +35,8 @@ use crate::state::State;
 use crate::store::Store;
 
 /// Maximum number of VM reports in one `Observe` command. A report has up to four texts of 1,024
-/// bytes, so a command takes about 200 kB, below the command size limit.
-const OBSERVATIONS_PER_COMMAND: usize = 48;
+/// bytes and a few shorter ones, so a command takes about 200 kB, below the command size limit.
+const OBSERVATIONS_PER_COMMAND: usize = 36;
 /// Maximum number of replica reports in one `ObserveReplicas` command. Bounds the command's size,
 /// because each report may include a 512-byte error message.
 const REPLICAS_PER_COMMAND: usize = 256;

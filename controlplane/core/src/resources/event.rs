@@ -331,6 +331,39 @@ pub enum EventKind {
     /// A restore of a VM failed.
     #[strum(to_string = "vm.restore-failed")]
     VmRestoreFailed,
+    /// A VM runs from a new root disk, and has passed its health check.
+    #[strum(to_string = "vm.rebuilt")]
+    VmRebuilt,
+    /// The rebuild of a VM failed or was cancelled, and the VM has its previous root disk.
+    #[strum(to_string = "vm.rebuild-failed")]
+    VmRebuildFailed,
+    /// The rollout of a blueprint's revision started.
+    #[strum(to_string = "rollout.started")]
+    RolloutStarted,
+    /// A rollout began a wave, or was paused, resumed, retried or expedited.
+    #[strum(to_string = "rollout.progressed")]
+    RolloutProgressed,
+    /// A rollout stopped because sites failed, or was rolled back.
+    #[strum(to_string = "rollout.halted")]
+    RolloutHalted,
+    /// A rollout has been through all sites that can be reached.
+    #[strum(to_string = "rollout.finished")]
+    RolloutFinished,
+    /// A blueprint changed a site, whose guests then passed their checks.
+    #[strum(to_string = "blueprint.site-updated")]
+    BlueprintSiteUpdated,
+    /// A blueprint could not be applied to a site, or its guests failed their checks.
+    #[strum(to_string = "blueprint.site-failed")]
+    BlueprintSiteFailed,
+    /// A site's resources began to differ from their blueprint.
+    #[strum(to_string = "blueprint.drifted")]
+    BlueprintDrifted,
+    /// The manifests of a new commit were applied.
+    #[strum(to_string = "git-source.applied")]
+    GitSourceApplied,
+    /// Fetching or applying a branch began to fail.
+    #[strum(to_string = "git-source.failed")]
+    GitSourceFailed,
     /// A backup passed a boot test.
     #[strum(to_string = "backup.boot-test-passed")]
     BootTestPassed,

@@ -205,6 +205,7 @@ pub enum OperationKind {
     TestFailover,
     MoveVolume,
     RecoverVm,
+    RebuildVm,
 }
 
 /// Status of an operation, in lifecycle order.
@@ -235,6 +236,8 @@ impl OperationKind {
             Self::MigrateVm | Self::CloneVm | Self::MoveDisks => MIGRATION_TIMEOUT,
             Self::TestBackup => Millis(BOOT_TEST_TIMEOUT_MAX.0 + OPERATION_TIMEOUT.0),
             Self::DrainHost | Self::RestoreVm | Self::MoveVolume => DRAIN_TIMEOUT,
+            // The site may be offline, and finishes by itself.
+            Self::RebuildVm => PROCEDURE_TIMEOUT,
             Self::Upgrade
             | Self::RebootHosts
             | Self::RollBackUpgrade

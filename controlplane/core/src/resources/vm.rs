@@ -6,6 +6,7 @@ pub mod cluster_move;
 pub mod disk_move;
 pub mod migration;
 pub mod preemption;
+mod rebuild;
 pub mod replica;
 
 use std::collections::BTreeSet;
@@ -27,9 +28,10 @@ use novacron_protocol::scheduling::dedicated::DedicatedAssignment;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::storage::missing::{DiskIds, TPM_STATE};
 use novacron_protocol::version::Version;
+use novacron_protocol::vm::rebuild::{DesiredRebuild, ImageDownload, RebuildProgress};
 use novacron_protocol::vm::{
-    DiskOrigin, DiskRetention, LocalOverride, OneShotAction, OneShotKind, PlatformPin, StopMode,
-    TargetState, VmSpec, VmState, VmStatus,
+    DiskOrigin, DiskRetention, GuestHealth, LocalOverride, OneShotAction, OneShotKind, PlatformPin,
+    StopMode, TargetState, VmSpec, VmState, VmStatus,
 };
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
 use novacron_protocol::{
@@ -50,6 +52,8 @@ use crate::store::{Manifest, Object, Spec};
 
 /// Encoded size of the name and list header of [`DesiredVm::ports`].
 const PORTS_KEY_BYTES: usize = 8;
+/// Upper bound on the encoded size of the fields of a rebuild, without their images.
+const REBUILD_BYTES: usize = 160;
 
 /// A virtual machine.
 pub type Vm = Object<VmSpec>;
@@ -65,7 +69,11 @@ impl Spec for VmSpec {
 
     fn version(&self) -> Version {
         match self.placement.cloud {
-            CloudPolicy::Never if self.dedicated.host_devices.is_empty() => Self::SINCE,
+            CloudPolicy::Never
+                if self.dedicated.host_devices.is_empty() && self.health.is_none() =>
+            {
+                Self::SINCE
+            }
             _ => Version::FEDERATION,
         }
     }
@@ -219,6 +227,12 @@ pub struct StoredVmStatus {
     /// Files and kernel command line of the VM's boot image. `None` if the VM was adopted from an
     /// existing libvirt domain.
     pub boot: Option<ImageBoot>,
+    /// See [`DesiredVm::next_image`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_image: Option<Box<ImageBoot>>,
+    /// The order to rebuild the VM from `next_image`, until its host reports the end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<Box<DesiredRebuild>>,
     /// The images in the CD drives.
     pub media: Vec<ImageBoot>,
     /// Upper bound on the bytes that this VM adds to its host's desired-state message. Cached
@@ -398,6 +412,8 @@ impl Default for StoredVmStatus {
             pin: None,
             booted_pin: None,
             boot: None,
+            next_image: None,
+            rebuild: None,
             media: Vec::new(),
             entry_bytes: ByteCount::ZERO,
             target: TargetState::Stopped,
@@ -469,6 +485,12 @@ pub struct VmReport {
     pub restore: Option<Box<ObservedRestore>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_disks: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<Box<GuestHealth>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_image: Option<Box<ImageDownload>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<Box<RebuildProgress>>,
 }
 
 impl VmReport {
@@ -489,6 +511,9 @@ impl VmReport {
             addresses: report.addresses.clone(),
             restore: report.restore.clone(),
             missing_disks: report.missing_disks.clone(),
+            health: report.health.clone().map(Box::new),
+            next_image: report.next_image.clone(),
+            rebuild: report.rebuild.clone(),
         }
     }
 }
@@ -577,6 +602,16 @@ impl Vm {
     pub fn missing_disks(&self) -> &[Name] {
         let current = self.status.seen.as_ref().filter(|it| it.revision == self.status.revision);
         current.map_or(&[], |seen| &seen.missing_disks)
+    }
+
+    /// The health of the running guest, if it has a health check and its host has the latest spec.
+    pub fn health(&self) -> Option<&GuestHealth> {
+        self.status
+            .seen
+            .as_ref()
+            .filter(|it| it.revision == self.status.revision)?
+            .health
+            .as_deref()
     }
 
     /// Whether the VM has no disks besides the missing ones.
@@ -723,7 +758,12 @@ impl Vm {
     #[must_use]
     pub(crate) fn measured(mut self) -> Self {
         let images = self.status.boot.iter().chain(&self.status.media);
-        let images: usize = images.map(ImageBoot::encoded_len_max).sum();
+        // An order to rebuild repeats the VM's image, and the VM then boots from either one.
+        let next = self.status.next_image.as_deref();
+        let of_rebuild =
+            next.into_iter().flat_map(|next| [next, next].into_iter().chain(&self.status.boot));
+        let images: usize = images.chain(of_rebuild).map(ImageBoot::encoded_len_max).sum();
+        let images = images + next.map_or(0, |_| REBUILD_BYTES);
         let assignment = self.spec.dedicated.assignment_len_max(self.spec.cpus);
         let bytes = DESIRED_VM_OVERHEAD_BYTES + self.spec.encoded_len_max() + images + assignment;
         let ports =
@@ -803,6 +843,8 @@ impl Vm {
             rollbacks: self.status.rollbacks,
             disk_move: self.status.disk_move.as_ref().map(|it| Box::new(it.current.clone())),
             boot: self.status.boot.clone(),
+            next_image: self.status.next_image.clone(),
+            rebuild: self.status.rebuild.clone(),
             media: self.status.media.clone(),
             migration_role: MigrationRole::Resident,
             action: self

@@ -111,6 +111,10 @@ impl State {
                 let (found, phrase) = self.transfer_of(vm)?;
                 (found == activity).then_some(phrase)
             }
+            A::Rebuilding => when(
+                vm.status.rebuild.is_some(),
+                "is being rebuilt; wait for the end, or cancel the operation",
+            ),
             A::Restoring if vm.trash_source().is_some() => {
                 Some("is being restored from the trash; wait for the end".to_owned())
             }
@@ -193,6 +197,12 @@ impl State {
             .as_ref()
             .filter(|it| it.purpose == RestorePurpose::InPlace && !it.live && !it.cancelled)?;
         self.operation(restore.id).filter(|it| it.is_open())
+    }
+
+    /// The VM's open operation, if it is a rebuild.
+    pub(crate) fn rebuild_operation_of(&self, vm: VmId) -> Option<OperationId> {
+        let open = self.open_operation_of(vm)?;
+        (open.spec.kind == OperationKind::RebuildVm).then_some(open.meta.id)
     }
 
     fn live_edit_of(&self, vm: VmId) -> Option<&Operation> {

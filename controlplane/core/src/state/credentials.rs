@@ -52,6 +52,7 @@ impl State {
                 (token.spec.user, Vec::new(), token.spec.scope.clone(), token.spec.expires_at)
             }
             Credential::Peer(cluster) => return self.peer_principal(cluster),
+            Credential::Delegated(user) => (user, Vec::new(), TokenScope::default(), None),
         };
         if expires_at.is_some_and(|at| at <= now) {
             return Err(CredentialError::Expired);

@@ -17,13 +17,14 @@ use novacron_protocol::{ImageId, Name, VmId, VolumeId};
 use super::State;
 use crate::rejection::Rejection;
 use crate::resources::host::Host;
+use crate::resources::vm::Vm;
 use crate::store::default_project;
 
 impl State {
     /// The images that `host` may download.
     pub fn images_for(&self, host: &Host) -> BTreeSet<ImageId> {
         let vms = self.vms_on(host.meta.id).chain(self.standby_vms(host.meta.id));
-        let of_vms = vms.flat_map(|vm| vm.status.boot.iter().chain(&vm.status.media));
+        let of_vms = vms.flat_map(Vm::wanted_images);
         let of_leftovers = host.status.leftovers.iter().flat_map(DesiredVm::images);
         let packages = self.open_upgrade().into_iter().flat_map(|it| &it.request.packages);
         let images = of_vms.chain(of_leftovers).map(|boot| boot.image);

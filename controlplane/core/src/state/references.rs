@@ -72,7 +72,7 @@ macro_rules! references {
 
 references! {
     Vm(vms) {
-        Image: Refuse if |vm, image| has_data(vm) && (uses_image(&vm.spec, image) || snapshots_need(vm, image)),
+        Image: Refuse if |vm, image| has_data(vm) && (uses_image(&vm.spec, image) || host_needs(vm, image) || snapshots_need(vm, image)),
         Network: Refuse if |vm, network| has_port_on(vm, network) || snapshots_need(vm, network),
         Pool: Refuse if has_disks_in,
         SchedulingPolicy: Refuse if |vm, policy| uses_policy(&vm.spec, policy),
@@ -108,6 +108,20 @@ references! {
     Schedule(schedules) {
         Repository: Refuse if uses_repository,
         Secret: Refuse if signs_webhook_with,
+    }
+    Blueprint(blueprints) {
+        Image: Refuse if |blueprint, image| {
+            let mut images = blueprint.status.revisions.values().flat_map(|revision| &revision.images);
+            images.any(|id| image.id == ResourceId::Image(*id))
+        },
+        Project: Refuse if |blueprint, project| blueprint.spec.settings.project == *project.name,
+    }
+    GitSource(git_sources) {
+        Project: Refuse if |source, project| source.spec.settings.project == *project.name,
+        Secret: Refuse if |source, secret| {
+            let settings = &source.spec.settings;
+            settings.secret.as_ref().is_some_and(|name| secret.is(&settings.project, name))
+        },
     }
     Receiver(receivers) {
         Secret: Refuse if |receiver, secret| {
@@ -192,6 +206,10 @@ fn select<S: Kind>(
 
 fn has_data(vm: &Vm) -> bool {
     vm.status.target != TargetState::Absent || vm.status.keeps_disks
+}
+
+fn host_needs(vm: &Vm, image: &ReferenceTarget<'_>) -> bool {
+    vm.wanted_images().any(|boot| image.id == ResourceId::Image(boot.image))
 }
 
 fn snapshots_need(vm: &Vm, target: &ReferenceTarget<'_>) -> bool {

@@ -39,6 +39,8 @@ pub enum SealPurpose<'a> {
     Bmc,
     /// The key from which the hosts' storage keys derive.
     StorageKey,
+    /// The templates of a blueprint.
+    Blueprint,
 }
 
 impl<'a> SealPurpose<'a> {
@@ -56,6 +58,7 @@ impl<'a> SealPurpose<'a> {
             Self::SigningKey => "signing-key".to_owned(),
             Self::Authority => "authority".to_owned(),
             Self::Pool => "pool".to_owned(),
+            Self::Blueprint => "blueprint".to_owned(),
             Self::Bmc => "bmc".to_owned(),
             Self::StorageKey => "storage-key".to_owned(),
             Self::Cookie => "cookie".to_owned(),
@@ -145,6 +148,13 @@ impl State {
             let holder = Some(ResourceId::Repository(repository.meta.id));
             add(holder, SealPurpose::Repository, Some(&repository.spec.secrets));
         }
+        for blueprint in self.blueprints() {
+            // The latest revision has the ciphertext of the spec.
+            for revision in blueprint.status.revisions.values() {
+                let holder = Some(ResourceId::Blueprint(blueprint.meta.id));
+                add(holder, SealPurpose::Blueprint, Some(&revision.templates));
+            }
+        }
         for pool in self.pools() {
             for value in [&pool.spec.key, &pool.spec.passphrase] {
                 add(Some(ResourceId::Pool(pool.meta.id)), SealPurpose::Pool, value.as_ref());
@@ -204,6 +214,10 @@ impl State {
             Some(ResourceId::Repository(id)) => {
                 rewrite(&mut all.repositories, id, |spec, _| swap(Some(&mut spec.secrets)));
             }
+            Some(ResourceId::Blueprint(id)) => rewrite(&mut all.blueprints, id, |spec, status| {
+                swap(Some(&mut spec.templates));
+                status.revisions.values_mut().for_each(|it| swap(Some(&mut it.templates)));
+            }),
             Some(ResourceId::Pool(id)) => {
                 rewrite(&mut all.pools, id, |spec, _| {
                     swap(spec.key.as_mut());

@@ -238,14 +238,13 @@ impl State {
             });
             return peers.take(SITE_PEERS_MAX).collect();
         }
-        let uses_image = |vm: &&Vm| {
-            vm.spec.image == Some(image) || vm.spec.cdroms.iter().any(|it| it.image == Some(image))
-        };
+        let uses_image = |vm: &&Vm| vm.wanted_images().any(|boot| boot.image == image);
         let mut peers: Vec<_> = self
-            .hosts()
+            .hosts_in_site(site)
             .filter(|peer| peer.meta.id != host && peer.is_connected() && peer.site() == Some(site))
             .filter_map(|peer| {
-                let vms = self.vms_on(peer.meta.id).filter(uses_image);
+                let vms = self.vms_on(peer.meta.id).chain(self.standby_vms(peer.meta.id));
+                let vms = vms.filter(uses_image);
                 Some((vms.map(|vm| vm.meta.created_at).min()?, peer.meta.id, peer.address()?))
             })
             .collect();

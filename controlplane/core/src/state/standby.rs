@@ -63,6 +63,7 @@ impl Vm {
             pin: standby.pin.clone().or(desired.pin.clone()),
             action: None,
             disk_move: None,
+            rebuild: None,
             failover: Some(plan.into()),
             ..desired
         })

@@ -16,5 +16,6 @@ mod reference;
 mod replicas;
 mod resources;
 mod restore;
+mod rollouts;
 mod scheduling;
 mod upgrade;

@@ -36,7 +36,7 @@ pub(crate) fn restored(backup: &State) -> Fixture {
     lab
 }
 
-fn in_recovery_mode(backup: &State) -> Fixture {
+pub(crate) fn in_recovery_mode(backup: &State) -> Fixture {
     let state = backup.clone().restored(&restore_params(backup, LATER_S)).unwrap();
     Fixture { index: state.applied().0, state, now: LATER_S + 1 }
 }

@@ -71,8 +71,14 @@ impl Caller {
     pub(crate) fn peer(&self) -> Option<ClusterId> {
         match self.principal.credential {
             Credential::Peer(cluster) => Some(cluster),
-            Credential::Login(_) | Credential::ApiToken(_) => None,
+            Credential::Login(_) | Credential::ApiToken(_) | Credential::Delegated(_) => None,
         }
+    }
+
+    /// Whether this member makes the request for a blueprint or Git source. They pace themselves, and
+    /// must neither use up nor wait for the rate limits of people.
+    pub(crate) fn is_delegated(&self) -> bool {
+        matches!(self.principal.credential, Credential::Delegated(_))
     }
 
     /// Whether the caller has a permission in `project`, or cluster-wide if that is `None`.
@@ -154,13 +160,19 @@ impl Caller {
         Err(ApiError::new(ProblemCode::Forbidden, detail))
     }
 
-    /// Fails with 403 unless the caller has each host power that `new` adds to `old`.
-    pub(crate) fn require_host_powers(
+    /// Fails with 403 unless the caller has each host power that `new` adds to `old`, and may run the
+    /// command of a new health check in the guest.
+    pub(crate) fn require_spec_powers(
         &self,
         state: &State,
         old: Option<&VmSpec>,
         new: &VmSpec,
     ) -> Result<(), ApiError> {
+        let [before, after] = [old, Some(new)].map(|spec| Some(&spec?.health.as_ref()?.command));
+        if after.is_some_and(|command| !command.is_empty()) && after != before {
+            self.require(state, Verb::Connect, AccessKind::Vms, Some(&self.project))
+                .map_err(|error| error.hint("a health check runs in the guest"))?;
+        }
         let hint = "a named bridge, libvirt network or VLAN, spoofing, and a chosen MAC address on \
                     a physical network need host-bridges; CPU passthrough \
                     and dedicated resources need host-devices";

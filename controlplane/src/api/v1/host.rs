@@ -4,6 +4,7 @@ mod cloud;
 mod domain;
 mod drain;
 mod drives;
+mod logs;
 mod power;
 mod revoke;
 
@@ -36,6 +37,7 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![power::get_power, power::set_power].map(power::for_writers))
         .with(routes![revoke::revoke].map(|it| it.needs(Verb::Delete, AccessKind::Hosts)))
         .with(routes![domain::list, drives::list])
+        .with(routes![logs::read].map(|it| it.needs(Verb::Reveal, AccessKind::Hosts)))
         .with(routes![drives::format].map(|it| it.needs(Verb::Write, AccessKind::Pools)))
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))
 }

@@ -20,7 +20,7 @@ use novacron_transport::pba::BandwidthCaps;
 use uuid::Uuid;
 
 use super::metrics::{origin_of, problem};
-use super::view;
+use super::{blueprint, view};
 use crate::api::context::Api;
 use crate::api::crud::{self, ApiKind, Creatable, NewObject, Updatable};
 use crate::api::find;
@@ -173,6 +173,19 @@ impl Updatable for SiteSpec {
     fn update(&mut self, input: Self) -> Result<(), ApiError> {
         *self = checked(input)?;
         Ok(())
+    }
+
+    /// Variables become part of the manifests that blueprints apply with their users' permissions.
+    fn authorize(ctx: &RequestContext, old: Option<&Self>, new: &Self) -> Result<(), ApiError> {
+        if old.map_or(new.variables.is_empty(), |old| old.variables == new.variables) {
+            return Ok(());
+        }
+        let state = ctx.api.cluster.state();
+        let allowed = ctx.caller.require(&state, Verb::Write, AccessKind::Blueprints, None);
+        allowed.map_err(|error| error.hint("blueprints read a site's variables"))?;
+        state
+            .blueprints()
+            .try_for_each(|it| blueprint::require_rights_of(ctx, &state, it.spec.user))
     }
 }
 

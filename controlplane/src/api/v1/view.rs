@@ -66,6 +66,9 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
         on_cloud_host: host.is_some_and(|host| host.cloud().is_some()),
         state: vm.display_status(&observed),
         needs_restart: vm.needs_restart(),
+        health: vm.health().filter(|_| host.is_some_and(Host::is_connected)).cloned(),
+        next_image: (vm.status.next_image.as_ref())
+            .and_then(|boot| Some(state.image(boot.image)?.meta.name.clone())),
         restart_reason: Some(vm.restart_reason().to_owned()).filter(|reason| !reason.is_empty()),
         observed: observed_view(observed),
         image_name: vm.spec.image.and_then(|id| Some(state.image(id)?.meta.name.clone())),

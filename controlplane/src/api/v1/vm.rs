@@ -48,6 +48,7 @@ pub(super) fn group() -> RouteGroup {
         platform::repin,
         action::delete,
         action::recover,
+        action::rebuild,
         clone,
         migration::start,
         migration::resolve,
@@ -147,7 +148,7 @@ async fn create(mut ctx: RequestContext, Json(request): Json<CreateVm>) -> ApiRe
     let mut spec = Box::new(with_labels(request.spec, &request.labels)?);
     user_data::resolve(&ctx, None, &mut spec.cloud_init, "/spec").await?;
     check_spec(&spec, "/spec")?;
-    ctx.caller.require_host_powers(&ctx.api.cluster.state(), None, &spec)?;
+    ctx.caller.require_spec_powers(&ctx.api.cluster.state(), None, &spec)?;
     let mut warnings = cloud_init::warnings(&spec.cloud_init);
     user_data::seal(&ctx, None, &mut spec.cloud_init).await?;
     let (id, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
@@ -207,7 +208,7 @@ async fn clone(mut ctx: RequestContext, Json(request): Json<CloneVm>) -> ApiResu
     // A retried request gets its first result, even if the source has changed since.
     if ctx.previous_outcome(&read.state)?.is_none() {
         let source = find::vm(&read.state, ctx.project(), &ctx.target)?;
-        ctx.caller.require_host_powers(&read.state, None, &source.spec)?;
+        ctx.caller.require_spec_powers(&read.state, None, &source.spec)?;
         // A concurrent rename must not substitute a VM that was not checked.
         ctx.target = source.meta.id.to_string();
         let mut spec = source.spec.clone();
@@ -290,7 +291,7 @@ async fn replace_spec(mut ctx: RequestContext, name: Option<Name>, mut spec: VmS
     let prefix = if name.is_some() { "/spec" } else { "" };
     let read = ctx.read_latest().await?;
     let vm = find::vm(&read.state, ctx.project(), &ctx.target)?;
-    ctx.caller.require_host_powers(&read.state, Some(&vm.spec), &spec)?;
+    ctx.caller.require_spec_powers(&read.state, Some(&vm.spec), &spec)?;
     check_unchanged("/name", &vm.meta.name, name.as_ref().unwrap_or(&vm.meta.name))?;
     let stored = &vm.spec.cloud_init;
     user_data::resolve(&ctx, Some(stored), &mut spec.cloud_init, prefix).await?;

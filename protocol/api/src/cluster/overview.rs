@@ -67,6 +67,8 @@ pub enum ProblemSubject {
     Schedule,
     Repository,
     Backup,
+    Blueprint,
+    GitSource,
 }
 
 /// Totals of the selected VMs.

@@ -247,6 +247,8 @@ pub(super) fn desired_set() -> DesiredSet {
         rollbacks: 0,
         epoch: 0,
         disk_move: None,
+        next_image: None,
+        rebuild: None,
         restore: None,
         pin: Some(pin()),
         revision: Generation(5),
@@ -323,6 +325,9 @@ pub(super) fn observed(state: VmState, reason: &str) -> ObservedVm {
         forced_off: true,
         missing_disks: vec!["root".parse().unwrap()],
         disk_move: None,
+        health: None,
+        next_image: None,
+        rebuild: None,
         restore: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }

@@ -86,7 +86,7 @@ impl Hypervisor {
             return TaskOutcome::Unreachable;
         }
         match task {
-            VmTask::Prepare(_) => TaskOutcome::Done,
+            VmTask::Prepare(_) | VmTask::CommitRebuild(_) => TaskOutcome::Done,
             VmTask::Define(desired) => {
                 if desired.spec.disks.iter().any(|disk| disk.pool.is_some()) {
                     self.epochs.insert(vm, desired.epoch);

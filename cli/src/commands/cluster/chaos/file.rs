@@ -8,7 +8,6 @@ use novacron_protocol::{Labels, Millis, Name};
 use serde::{Deserialize, Deserializer};
 
 use crate::error::{CliError, CliResult};
-use crate::manifest;
 
 const PROBES_MAX: usize = 32;
 
@@ -81,7 +80,7 @@ impl DrillFile {
     /// Reads and validates a file with exactly one drill.
     pub(super) fn load(path: &Path) -> CliResult<Self> {
         let invalid = |cause: &str| CliError::new(format!("invalid {}: {cause}", path.display()));
-        let documents = <[Self; 1]>::try_from(manifest::read_documents::<Self>(path)?);
+        let documents = <[Self; 1]>::try_from(novacron_manifest::read_documents::<Self>(path)?);
         let [file] = documents.map_err(|_| invalid("it must contain exactly one drill"))?;
         file.check().map_err(|cause| invalid(&cause))?;
         Ok(file)

@@ -114,6 +114,7 @@ impl Transaction<'_> {
             self.end_operation_on(OperationSubject::Authority, OperationStatus::Done);
         }
         self.end_rebalance(Some("the cluster was restored".to_owned()));
+        self.suspend_blueprints();
         for id in self.resources.vms.ids() {
             self.cancel_queue(id, "the cluster was restored");
             self.update_vm(id, |status| status.attempts = status.attempts.max(restore.attempts()));

@@ -15,6 +15,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationRole;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
+use novacron_protocol::vm::rebuild::RebuildPhase;
 use novacron_protocol::vm::{
     DiskOrigin, DiskRetention, OnDrift, OneShotKind, StopMode, TargetState, VmSpec,
 };
@@ -124,6 +125,12 @@ impl Transaction<'_> {
         self.cancel_move(id, "the host of the VM is lost");
         self.cancel_queue(id, "the host of the VM is lost");
         self.fail_backups_of(id, "the host of the VM is lost");
+        // On shared storage, a root disk that has passed its check follows the VM.
+        let has_passed = self.vm(id).is_some_and(|vm| {
+            vm.rebuild_phase() == Some(&RebuildPhase::Committing) && self.are_disks_shared(vm)
+        });
+        let lost = RebuildPhase::Withdrawn("the host of the VM is lost".to_owned());
+        self.end_rebuild(id, &if has_passed { RebuildPhase::Done } else { lost });
         self.evict_from_peer(id);
         let Some(mut vm) = self.vm(id).cloned() else { return };
         let usage = vm.usage();
@@ -236,6 +243,7 @@ impl Transaction<'_> {
         // copy by hand, the agent must stop that copy, so that the VM does not run twice.
         leftover.spec.on_drift = OnDrift::Reconcile;
         leftover.disk_move = None;
+        (leftover.next_image, leftover.rebuild) = (None, None);
         leftover.disks_created = false;
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);

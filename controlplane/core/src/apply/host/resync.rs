@@ -11,6 +11,7 @@ use novacron_protocol::limits::{HOSTS_MAX, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::site::DEFAULT_SITE;
 use novacron_protocol::storage::trash::TrashKind;
+use novacron_protocol::vm::rebuild::{DesiredRebuild, RebuildPhase};
 use novacron_protocol::vm::{DiskOrigin, DiskRetention, TargetState, VmState};
 use novacron_protocol::wire::desired::DesiredVm;
 use novacron_protocol::wire::hello::Peer;
@@ -535,6 +536,10 @@ impl Transaction<'_> {
                 Box::new(Preemption { phase: PreemptionPhase::Released, restarts: false })
             }),
             boot: held.boot.clone(),
+            next_image: held.next_image.clone(),
+            // The host keeps its own record of the phase.
+            rebuild: (held.rebuild.clone())
+                .map(|it| Box::new(DesiredRebuild { phase: RebuildPhase::Pending, ..*it })),
             media: held.media.clone(),
             target: held.target,
             stop_mode: held.stop_mode,

@@ -148,7 +148,7 @@ impl Transaction<'_> {
                 // Otherwise a stolen login could confirm itself by way of a code.
                 login.status.confirmed_at
             }
-            Credential::ApiToken(_) | Credential::Peer(_) => Some(now),
+            Credential::ApiToken(_) | Credential::Peer(_) | Credential::Delegated(_) => Some(now),
         };
         let (user, name) = (creator.user, creator.name);
         let (active, mut removed): (Vec<&Login>, Vec<&Login>) = self

@@ -3,6 +3,7 @@
 use novacron_protocol::cluster::upgrade::{Upgrade, UpgradeNodeState, UpgradePhase};
 use novacron_protocol::identity::pki::CaPhase;
 use novacron_protocol::vm::VmState;
+use novacron_protocol::vm::rebuild::RebuildPhase;
 use novacron_protocol::wire::desired::ObservedVm;
 
 use crate::constraints::{self, drain};
@@ -93,6 +94,9 @@ impl State {
             (Kind::CreateBackup, _) => "The backup stops. Earlier backups are not affected.",
             (Kind::RestoreVm, _) => {
                 "Unless the disks are already replaced, the VM keeps them. A new VM is deleted."
+            }
+            (Kind::RebuildVm, _) => {
+                "Unless the new guest has passed its check, the VM keeps or gets back its root disk."
             }
             (Kind::TestBackup | Kind::TestFailover, _) => "The test stops and its VMs are deleted.",
             (Kind::DrainHost | Kind::Rebalance, _) => {
@@ -236,6 +240,9 @@ impl State {
                 ..step("restoring", format!("on {host}: {progress}"))
             };
         }
+        if kind == OperationKind::RebuildVm && host.is_connected() {
+            return rebuild_step(vm.rebuild_phase(), &host.to_string());
+        }
         let detail = match self.observed(vm) {
             ObservedState::Unknown { .. } => {
                 return step("waiting", format!("{host} is {}", host.status.connectivity));
@@ -254,6 +261,21 @@ impl State {
             ObservedState::Absent => format!("{host} has not reported the VM yet"),
         };
         step("applying", detail)
+    }
+}
+
+fn rebuild_step(phase: Option<&RebuildPhase>, host: &str) -> OperationStep {
+    match phase {
+        None => step("downloading", format!("{host} is downloading the image")),
+        Some(RebuildPhase::Pending) => step("waiting", format!("{host} has not begun yet")),
+        Some(RebuildPhase::Installing) => {
+            step("installing", "the guest is shutting down to get its new root disk")
+        }
+        Some(RebuildPhase::Checking) => step("checking", "the guest has not passed its check yet"),
+        Some(phase) => match phase.failure() {
+            Some(reason) => step("rolling-back", reason),
+            None => step("committing", "the previous root disk is moving to the trash"),
+        },
     }
 }
 

@@ -24,6 +24,7 @@ use crate::resources::alert::ReceiverSpec;
 use crate::resources::backup::catalog::BackupSpec;
 use crate::resources::backup::repository::RepositorySpec;
 use crate::resources::backup::schedule::{ScheduleAuthor, ScheduleSpec};
+use crate::resources::blueprint::{BlueprintRevision, StoredBlueprint, StoredGitSource};
 use crate::resources::federation::peer::{PeerClusterSpec, PeerTokenSpec};
 use crate::resources::federation::recovery::PlanMember;
 use crate::resources::host::HostSpec;
@@ -202,6 +203,23 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
                 ApiTokenSpec { user: parse(ID), name: x, secret: IMAGE.0, scope, expires_at: None },
                 |()| {},
             )
+        }
+        K::Blueprint => {
+            let (settings, images) = (decode(json!({ "project": "x" })), [IMAGE].into());
+            let spec = StoredBlueprint { settings, user: parse(ID), templates: sealed, images };
+            let revision = BlueprintRevision {
+                templates: spec.templates.clone(),
+                variables: [].into(),
+                images: spec.images.clone(),
+                commit: None,
+                is_rejected: false,
+            };
+            put(state, spec, |status| status.revisions = [(1, revision)].into())
+        }
+        K::GitSource => {
+            let project = if to == K::Project { "x" } else { "default" };
+            let settings = decode(json!({ "project": project, "secret": "x" }));
+            put(state, StoredGitSource { settings, user: parse(ID) }, |_| {})
         }
         K::Peer => put(state, grant, |_| {}),
         K::PeerToken => {

@@ -2,7 +2,7 @@
 //! succeeded or failed.
 
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{StopMode, TargetState, VmState};
+use novacron_protocol::vm::{GuestHealth, StopMode, TargetState, VmState};
 use novacron_protocol::wire::desired::ObservedVm;
 use novacron_protocol::{ByteCount, Generation, HostId, VmId};
 
@@ -65,6 +65,7 @@ impl Transaction<'_> {
             }
         }
         self.release_memory(report.id);
+        self.observe_rebuild(report.id);
         if is_current && !self.observe_restore(report) {
             self.finish_reported_work(report);
         }
@@ -91,6 +92,7 @@ impl Transaction<'_> {
             let message = format!("{vm} has the address {address}");
             self.emit(EventKind::VmObserved, ResourceId::Vm(report.id), message);
         }
+        self.note_health(report);
         let seen = VmReport::new(report, self.clock);
         let is_on_san = self.vm(report.id).is_some_and(|vm| self.size_on_san(vm) > ByteCount::ZERO);
         self.update_vm(report.id, |status| {
@@ -123,6 +125,17 @@ impl Transaction<'_> {
         });
     }
 
+    /// Emits an event if the guest has become unhealthy, or has recovered.
+    fn note_health(&mut self, report: &ObservedVm) {
+        let Some((vm, health)) = self.vm(report.id).zip(report.health.as_ref()) else { return };
+        let is_unhealthy = |health: &GuestHealth| matches!(health, GuestHealth::Unhealthy { .. });
+        let before = vm.status.seen.as_ref().and_then(|seen| seen.health.as_deref());
+        if before.is_some_and(is_unhealthy) != is_unhealthy(health) {
+            let message = format!("the guest of {vm} is {health}");
+            self.emit(EventKind::VmObserved, ResourceId::Vm(report.id), message);
+        }
+    }
+
     /// Uses an agent's `report` to advance or finish work in progress on a VM, such as a migration,
     /// cloning or deletion. The report must reflect the VM's latest desired state.
     fn finish_reported_work(&mut self, report: &ObservedVm) {
@@ -152,7 +165,8 @@ impl Transaction<'_> {
             && vm.status.migration.as_ref().is_some_and(|it| self.is_connected(it.peer));
         // `purge_vm` decides when the restore of a volume ends.
         let leaves_volume = report.state == VmState::Absent && self.is_becoming_volume(vm);
-        let result = result.filter(|_| !awaits_peer && !leaves_volume);
+        let is_rebuild = self.rebuild_operation_of(report.id).is_some();
+        let result = result.filter(|_| !awaits_peer && !leaves_volume && !is_rebuild);
         let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
         let has_arrived_stopped = phase == Some(Phase::Switchover)
             && vm.has_stopped_while_paused(report.state)

@@ -131,7 +131,8 @@ impl Transaction<'_> {
         self.admit(vm, VmRequest::Edit)?;
         let (boot, media) = self.check_spec(&vm.meta.project, spec)?;
         if spec.image != vm.spec.image {
-            let message = "the image of a VM cannot be changed; create a new VM instead";
+            let message = "an edit cannot change the image, because that replaces the root disk; \
+                           use `novacron vm rebuild`";
             return Err(Rejection::invalid("image", message.to_owned()));
         }
         let seed_slot = self.reserved_seed_slot(vm);

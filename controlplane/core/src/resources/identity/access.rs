@@ -33,7 +33,9 @@ impl Spec for RoleSpec {
 
     fn version(&self) -> Version {
         let mut kinds = self.rules.iter().flat_map(|rule| &rule.kinds);
-        let is_new = kinds.any(|kind| matches!(kind, AccessKind::Peers | AccessKind::Sites));
+        let is_new = kinds.any(|kind| {
+            matches!(kind, AccessKind::Peers | AccessKind::Sites | AccessKind::Blueprints)
+        });
         if is_new { Version::FEDERATION } else { Self::SINCE }
     }
 }
@@ -126,6 +128,8 @@ pub enum Credential {
     ApiToken(ObjectId),
     /// The certificate of a peer cluster that forwarded the request.
     Peer(ClusterId),
+    /// None: a member applies a blueprint or Git source that names this user.
+    Delegated(UserId),
 }
 
 /// An authenticated user. Permissions are looked up in the state for each request.

@@ -110,8 +110,11 @@ pub(crate) fn rejection(
         (R::Resume, _) if status != Paused && target != TargetState::Paused => {
             Some("is not paused")
         }
+        (R::Rebuild, _) if target == TargetState::Paused => Some("is paused; resume it first"),
+        // Another image may be the remedy.
+        (R::Rebuild, Failed) => None,
         (R::Pause | R::Reset, Stopped | Stopping | Failed) => Some("is not running"),
-        (R::Pause | R::Reset | R::Clone | R::MoveDisks, _)
+        (R::Pause | R::Reset | R::Clone | R::MoveDisks | R::Rebuild, _)
         | (R::TakeSnapshot | R::Revert | R::DeleteSnapshot, _) => copy_rejection(status),
         _ => None,
     }

@@ -23,6 +23,8 @@ pub enum VmActivity {
     EndingMigration,
     /// An unreachable host has yet to remove its copy after a migration.
     AwaitingCleanup,
+    /// The root disk is being replaced by one from an image, and the guest must pass its check.
+    Rebuilding,
     /// A restore replaces the disks, or a boot test runs.
     Restoring,
     /// A restore in place may replace the disks at any moment.
@@ -77,6 +79,7 @@ pub enum VmRequest {
     MoveDisks,
     BackUp,
     Restore,
+    Rebuild,
     /// A start, stop or pause of a VM that is in that state.
     KeepPowerState,
     /// A start that takes back the resources of a preempted VM.
@@ -149,6 +152,13 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             FailOver if matches!(activity, AwaitingCleanup) => Allow,
             _ => Refuse,
         },
+        // Until the host reports the end, nobody else knows which root disk the VM has.
+        Rebuilding => match request {
+            KeepPowerState => NoOp,
+            ForceStop => Cancel,
+            Rename | PlaceReplica => Allow,
+            _ => Refuse,
+        },
         Restoring => match request {
             Delete | Rename | Repin | PlaceReplica | FailOver => Allow,
             _ => Refuse,
@@ -195,12 +205,13 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
         {
             Queue
         }
-        ChangingHardware if matches!(request, Clone) => Refuse,
+        ChangingHardware if matches!(request, Clone | Rebuild) => Refuse,
         ChangingHardware => admit(Busy, request),
         // These leave the guest alone, and only need its disks to stay as and where they are.
         ReceivingDisks | BeingCloned | CancellingClone | BeingBackedUp | Busy => {
             let conflicts = match request {
                 MigrateToPeer => true,
+                Rebuild => !matches!(activity, Busy),
                 // A backup cannot succeed without the disks.
                 Recover => !matches!(activity, BeingBackedUp | Busy),
                 MoveDisks => !matches!(activity, BeingBackedUp),

@@ -1,6 +1,8 @@
 //! A sample of each command.
 
-use novacron_controlplane_core::command::{SiteCommand, TrashCommand};
+use novacron_controlplane_core::command::{
+    BlueprintCommand, RolloutStep, SiteCommand, TrashCommand,
+};
 use novacron_protocol::backup::keys::SiteTag;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::storage::missing::DiskSource;
@@ -399,4 +401,8 @@ samples!(commands: Command {
         }).into(),
     "expire-reservations": Command::Federation(FederationCommand::Reservation(ReservationCommand::Expire)) =>
         FederationCommand::Reservation(ReservationCommand::Expire).into(),
+    "rebuild": Command::Vm(VmCommand::Rebuild { .. }) =>
+        VmCommand::Rebuild { vm: vm(1), image: image(), operation: operation(2), expected: None }.into(),
+    "blueprint": Command::Blueprint(_) =>
+        BlueprintCommand::Rollout { blueprint: ObjectId::from_uuid(id(3)), expected: LogIndex(7), step: RolloutStep::NextWave }.into(),
 });

@@ -112,6 +112,7 @@ samples!(operation_kinds: OperationKind {
     "test-failover": OperationKind::TestFailover => OperationKind::TestFailover,
     "move-volume": OperationKind::MoveVolume => OperationKind::MoveVolume,
     "recover-vm": OperationKind::RecoverVm => OperationKind::RecoverVm,
+    "rebuild-vm": OperationKind::RebuildVm => OperationKind::RebuildVm,
 });
 
 samples!(operation_statuses: OperationStatus {
@@ -248,4 +249,15 @@ samples!(event_kinds: EventKind {
     "backup.completed": EventKind::BackupCompleted => EventKind::BackupCompleted,
     "backup.failed": EventKind::BackupFailed => EventKind::BackupFailed,
     "backup.damaged": EventKind::BackupDamaged => EventKind::BackupDamaged,
+    "vm.rebuilt": EventKind::VmRebuilt => EventKind::VmRebuilt,
+    "vm.rebuild-failed": EventKind::VmRebuildFailed => EventKind::VmRebuildFailed,
+    "rollout.started": EventKind::RolloutStarted => EventKind::RolloutStarted,
+    "rollout.progressed": EventKind::RolloutProgressed => EventKind::RolloutProgressed,
+    "rollout.halted": EventKind::RolloutHalted => EventKind::RolloutHalted,
+    "rollout.finished": EventKind::RolloutFinished => EventKind::RolloutFinished,
+    "blueprint.site-updated": EventKind::BlueprintSiteUpdated => EventKind::BlueprintSiteUpdated,
+    "blueprint.site-failed": EventKind::BlueprintSiteFailed => EventKind::BlueprintSiteFailed,
+    "blueprint.drifted": EventKind::BlueprintDrifted => EventKind::BlueprintDrifted,
+    "git-source.applied": EventKind::GitSourceApplied => EventKind::GitSourceApplied,
+    "git-source.failed": EventKind::GitSourceFailed => EventKind::GitSourceFailed,
 });

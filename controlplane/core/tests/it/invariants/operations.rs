@@ -19,6 +19,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::storage::disk_move::{DiskMoveOutcome, MoveDisks};
 use novacron_protocol::storage::missing::DiskSource;
+use novacron_protocol::vm::rebuild::{ImageDownload, RebuildPhase, RebuildProgress};
 use novacron_protocol::vm::{
     ConsoleKind, DataDisk, LocalOverride, StopMode, TargetState, VmSpec, VmState,
 };
@@ -29,7 +30,7 @@ use strum::EnumCount as _;
 
 use super::{HOSTS, check};
 use crate::apply::backups::{self, object};
-use crate::fixture::{Fixture, host, name, new_vm, operation, vm};
+use crate::fixture::{Fixture, host, image, name, new_vm, operation, vm};
 
 /// The VM that the requests are about.
 const SUBJECT: u128 = 1;
@@ -119,6 +120,7 @@ impl World {
             }),
             C::RestoreAsNew { backup, vm: new, host: Some(own), live: true },
             C::MoveDisks { vm: id, request: to_pool, operation, expected },
+            C::Rebuild { vm: id, image: image(), operation, expected },
         ];
         all.extend(actions().map(|action| C::SetTarget { vm: id, action, operation, expected }));
         all
@@ -272,6 +274,12 @@ fn answer(desired: &DesiredVm, fails: bool) -> Option<ObservedVm> {
         restore: desired.restore.as_ref().map(|wanted| {
             Box::new(ObservedRestore { id: wanted.id, percent: 0, has_ended: true, error: error() })
         }),
+        next_image: (desired.next_image.as_ref())
+            .map(|next| Box::new(ImageDownload { image: next.image, error: error() })),
+        rebuild: desired.rebuild.as_ref().map(|wanted| {
+            let phase = error().map_or(RebuildPhase::Done, RebuildPhase::RolledBack);
+            Box::new(RebuildProgress { id: wanted.id, phase })
+        }),
         ..ObservedVm::new(desired.id, desired.revision, state)
     })
 }
@@ -308,7 +316,7 @@ fn every_operation_ends_after_any_interruption_in_any_phase() {
     }
     let expected = "replacing-disks migrating ending-migration moving-disks restoring restoring-live receiving-disks \
                     being-cloned being-backed-up changing-snapshots changing-hardware being-preempted \
-                    busy draining";
+                    rebuilding busy draining";
     assert_eq!(seen, expected.split(' ').map(str::to_owned).collect());
 }
 

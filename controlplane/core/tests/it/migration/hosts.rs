@@ -227,7 +227,7 @@ impl Hosts {
             (VmTask::Destroy | VmTask::Shutdown, _) => {
                 (copy.domain, copy.frozen) = (Some(DomainState::Off), false);
             }
-            (VmTask::Action(..) | VmTask::Save(_), _) => {
+            (VmTask::Action(..) | VmTask::Save(_) | VmTask::CommitRebuild(_), _) => {
                 unreachable!("this test requests no such task")
             }
             (VmTask::Migrate(_) | VmTask::Confirm(_) | VmTask::MoveDisk(_), _) => {

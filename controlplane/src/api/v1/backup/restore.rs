@@ -88,7 +88,7 @@ async fn restore(ctx: RequestContext, Json(request): Json<RestoreBackup>) -> Api
             if !keep_identity && !keep_labels {
                 warnings.extend(drop_labels(&state, ctx.project(), &mut spec, start)?);
             }
-            ctx.caller.require_host_powers(&state, None, &spec)?;
+            ctx.caller.require_spec_powers(&state, None, &spec)?;
             let id = if keep_identity {
                 warnings.extend(restore_identity(&ctx, &state, source, &mut spec).await?);
                 source.spec.origin.vm
@@ -248,7 +248,7 @@ async fn test(ctx: RequestContext, OptionalJson(test): OptionalJson<BootTest>) -
     // The temporary VM keeps the backup's storage pools and CPU model.
     let (mut spec, _) = state.restored_spec(ctx.find::<BackupSpec>(&state)?, ctx.project())?;
     (spec.networks, spec.dedicated) = Default::default();
-    ctx.caller.require_host_powers(&state, None, &spec)?;
+    ctx.caller.require_spec_powers(&state, None, &spec)?;
     let (vm, operation) = (VmId::from_uuid(ctx.new_id()), ctx.new_operation());
     let command =
         |backup| VmCommand::TestBackup(BootTestRequest { backup, vm, operation, test }).into();

@@ -7,9 +7,11 @@ use std::{fmt, fs};
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use novacron_api::blueprint::DeploymentState;
 use novacron_controlplane_core::constraints::dedicated;
 use novacron_controlplane_core::constraints::rules::violations;
 use novacron_controlplane_core::resources::backup::catalog::BackupSpec;
+use novacron_controlplane_core::resources::blueprint::Blueprint;
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_controlplane_core::resources::event::EventKind;
 use novacron_controlplane_core::resources::federation::recovery::PlanMember;
@@ -44,6 +46,7 @@ use strum::VariantArray as _;
 use super::dwcp;
 use crate::api::context::SharedApi;
 use crate::api::http::ApiResponse;
+use crate::api::v1::blueprint::state_of;
 use crate::telemetry::export::error_counts;
 use crate::threads::run_blocking;
 
@@ -77,6 +80,7 @@ impl Collector for MemberCollector {
         backup_metrics(&mut out, &self.0)?;
         repository_metrics(&mut out, &self.0)?;
         schedule_metrics(&mut out, &self.0)?;
+        blueprint_metrics(&mut out, &self.0)?;
         security_group_metrics(&mut out, &self.0)?;
         alert_metrics(&mut out, &self.0)?;
         rebalance_metrics(&mut out, &self.0)?;
@@ -386,6 +390,37 @@ fn schedule_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result 
     let runs = totals.map(|(state, sum)| ([("state", state.to_owned())], ConstGauge::new(sum)));
     let help = "Finished runs of the existing schedules, by `state`";
     out.family("novacron_schedule_runs", help, runs)
+}
+
+fn blueprint_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let (state, now) = (api.cluster.state(), api.clock.timestamp());
+    let sites = state.blueprints().flat_map(|blueprint| {
+        let deployments = state.deployments_of(blueprint.meta.id);
+        let states = Vec::from_iter(deployments.map(|it| state_of(&state, blueprint, it, now)));
+        DeploymentState::VARIANTS.iter().map(move |wanted| {
+            let labels =
+                [("blueprint", blueprint.meta.name.to_string()), ("state", wanted.to_string())];
+            (labels, ConstGauge::new(states.iter().filter(|it| *it == wanted).count() as u64))
+        })
+    });
+    out.family("novacron_blueprint_sites", "Sites of a `blueprint`, by `state`", sites)?;
+    let revisions = state.blueprints().map(|Blueprint { meta, status, .. }| {
+        let labels = [("blueprint", meta.name.to_string()), ("phase", status.phase.to_string())];
+        (labels, ConstGauge::new(u64::from(status.latest)))
+    });
+    let help = "Latest revision of a `blueprint`, with the `phase` of its rollout";
+    out.family("novacron_blueprint_revision", help, revisions)?;
+    let failing = state.git_sources().map(|source| {
+        (
+            [("source", source.meta.name.to_string())],
+            ConstGauge::new(u64::from(source.status.error.is_some())),
+        )
+    });
+    out.family(
+        "novacron_git_source_failing",
+        "1 if the last sync of a Git `source` has failed",
+        failing,
+    )
 }
 
 fn security_group_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

@@ -104,7 +104,7 @@ impl Updatable for RecoveryPlanSpec {
         {
             let mut mapped = vm.spec.clone();
             new.mappings.apply(&mut mapped);
-            ctx.caller.require_host_powers(&state, Some(&vm.spec), &mapped)?;
+            ctx.caller.require_spec_powers(&state, Some(&vm.spec), &mapped)?;
         }
         Ok(())
     }

@@ -78,7 +78,7 @@ pub(super) async fn reserve(
     let mut spec = Box::new(vm::with_labels(request.spec, &request.labels)?);
     vm::user_data::resolve(ctx, None, &mut spec.cloud_init, "/spec").await?;
     vm::check_spec(&spec, "/spec")?;
-    ctx.caller.require_host_powers(&ctx.api.cluster.state(), None, &spec)?;
+    ctx.caller.require_spec_powers(&ctx.api.cluster.state(), None, &spec)?;
     spec.cloud_init = Default::default();
     let id = ObjectId::from_uuid(ctx.new_id());
     let command = ReservationCommand::Reserve { id, name: request.name, spec, ttl };

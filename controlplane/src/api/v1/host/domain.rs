@@ -65,7 +65,7 @@ pub(crate) async fn adopt(
     let (operation, force) = (ctx.new_operation(), request.force);
     let command = |domain: UnmanagedDomain| {
         let spec = domain.adoption.map_err(|all| cannot_adopt(&domain.name, &all.join("; ")))?;
-        ctx.caller.require_host_powers(&read.state, None, &spec)?;
+        ctx.caller.require_spec_powers(&read.state, None, &spec)?;
         if !force && !domain.dropped.is_empty() {
             let reason = format!("its next start would drop: {}", domain.dropped.join("; "));
             return Err(cannot_adopt(&domain.name, &reason).hint("use `--force` to accept this"));

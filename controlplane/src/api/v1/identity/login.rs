@@ -417,7 +417,7 @@ async fn whoami(mut ctx: RequestContext) -> ApiResult {
     let (login, api_token) = match principal.credential {
         Credential::Login(id) => (Some(id), None),
         Credential::ApiToken(id) => (None, Some(id)),
-        Credential::Peer(_) => (None, None),
+        Credential::Peer(_) | Credential::Delegated(_) => (None, None),
     };
     let body = WhoAmI {
         user: UserSpec::view(&ctx.api, &read.state, user),

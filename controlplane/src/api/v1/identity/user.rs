@@ -223,7 +223,7 @@ async fn set_password(ctx: RequestContext, Json(body): Json<SetPassword>) -> Api
     let hash = password::hash(&api.keyring, ticket, user, body.password).await?;
     let keep = match ctx.caller.principal.credential {
         Credential::Login(login) => Some(login),
-        Credential::ApiToken(_) | Credential::Peer(_) => None,
+        Credential::ApiToken(_) | Credential::Peer(_) | Credential::Delegated(_) => None,
     };
     let change = ctx.change(LoginCommand::SetPassword { user, revision, hash, keep }).await?;
     Ok(ApiResponse::empty().after(&change.state))

@@ -133,7 +133,7 @@ async fn prepare(
         require(Verb::Connect).map_err(|error| error.hint("a health check runs in the guest"))?;
     }
     // Any change can create VMs, so the powers that the old template used are needed again.
-    ctx.caller.require_host_powers(&state, None, &new.template)?;
+    ctx.caller.require_spec_powers(&state, None, &new.template)?;
     let stored = old.map(|old| &old.template.cloud_init);
     user_data::resolve(ctx, stored, &mut new.template.cloud_init, "/spec/template").await?;
     check_fields(new.errors().into_iter().map(|it| (format!("/spec/{}", it.field), it.message)))?;

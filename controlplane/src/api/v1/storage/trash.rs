@@ -162,7 +162,7 @@ async fn restore_vm(
             (VmId::from_uuid(ctx.new_id()), spec, warnings)
         }
     };
-    ctx.caller.require_host_powers(&state, None, &spec)?;
+    ctx.caller.require_spec_powers(&state, None, &spec)?;
     let vm = NewVm {
         id,
         name: request.name.unwrap_or(entry.name),

@@ -1,7 +1,7 @@
-//! Handlers that change a VM's power state, recover it or delete it.
+//! Handlers that change a VM's power state, or recover, rebuild or delete it.
 
 use axum::http::StatusCode;
-use novacron_api::vm::{RecoverVm, VmAccepted};
+use novacron_api::vm::{RebuildVm, RecoverVm, VmAccepted};
 use novacron_controlplane_core::Outcome;
 use novacron_controlplane_core::command::{VmAction, VmCommand};
 use novacron_protocol::identity::access::{AccessKind, Verb};
@@ -81,6 +81,23 @@ pub(crate) async fn recover(ctx: RequestContext, Json(request): Json<RecoverVm>)
         ctx.caller.require(&state, Verb::Connect, AccessKind::Backups, Some(ctx.project()))?;
     }
     let command = |vm| VmCommand::Recover { vm, from, operation, expected }.into();
+    accepted(&ctx.change_target::<VmSpec>(command).await?)
+}
+
+/// Replace a VM's root disk by a new one from an image.
+///
+/// The VM keeps its data disks, addresses and firmware state. It runs on while its host downloads the
+/// image, and then restarts. Unless it passes its health check, the host brings the previous root disk
+/// back. The disk that the VM does not keep moves to the trash. Also needs the permission `delete vms`.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/rebuild",
+    request_body = RebuildVm,
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn rebuild(ctx: RequestContext, Json(request): Json<RebuildVm>) -> ApiResult {
+    let state = ctx.api.cluster.state();
+    let allowed = ctx.caller.require(&state, Verb::Delete, AccessKind::Vms, Some(ctx.project()));
+    allowed.map_err(|error| error.hint("a rebuild discards the VM's root disk"))?;
+    let (image, operation, expected) = (request.image, ctx.new_operation(), ctx.expected);
+    let command = |vm| VmCommand::Rebuild { vm, image, operation, expected }.into();
     accepted(&ctx.change_target::<VmSpec>(command).await?)
 }
 

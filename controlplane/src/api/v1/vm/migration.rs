@@ -119,7 +119,7 @@ fn move_command(
     // The peer checks the grant of this cluster, not the permissions of the user.
     let mut mapped = vm.spec.clone();
     mappings.apply(&mut mapped);
-    ctx.caller.require_host_powers(state, Some(&vm.spec), &mapped)?;
+    ctx.caller.require_spec_powers(state, Some(&vm.spec), &mapped)?;
     let (vm, auto_converge) = (vm.meta.id, request.auto_converge);
     let (operation, expected) = (ctx.new_operation(), ctx.expected);
     Ok(MoveCommand::Start { vm, cluster, mappings, auto_converge, operation, expected })

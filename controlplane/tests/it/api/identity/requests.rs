@@ -102,6 +102,9 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/vms/{vm}/clone" | "/vms/{vm}/rename" | "/vms/{vm}/snapshots" | "/api-tokens" => {
             json!({ "name": "sample" })
         }
+        "/vms/{vm}/rebuild" => json!({ "image": targets.image }),
+        "/blueprints/{blueprint}" => manifest(json!({ "files": { "empty.yaml.j2": "" } })),
+        "/git-sources/{git-source}" => manifest(json!({ "url": "https://git.example.com/shops" })),
         "/vms/{vm}/exec" => json!({ "program": "true" }),
         "/vms/{vm}/file" => json!({ "path": "/tmp/sample", "data": "" }),
         "/images" | "/images/{image}" => manifest(json!({ "manifest": targets.image })),

@@ -148,6 +148,8 @@ fn subject(object: Option<ResourceId>) -> ProblemSubject {
         Some(ResourceKind::Schedule) => ProblemSubject::Schedule,
         Some(ResourceKind::Repository) => ProblemSubject::Repository,
         Some(ResourceKind::Backup) => ProblemSubject::Backup,
+        Some(ResourceKind::Blueprint) => ProblemSubject::Blueprint,
+        Some(ResourceKind::GitSource) => ProblemSubject::GitSource,
         _ => ProblemSubject::Cluster,
     }
 }
