@@ -9,9 +9,9 @@ const vm = { project: "default", name: "accessible" };
 
 // The type makes a new page a compile error until it is listed here.
 // A backup has a generated name, so backups/catalog.spec.ts checks its page.
-// networks.spec.ts checks the page of the network that it creates.
+// networks.spec.ts and blueprints.spec.ts check the pages of what they create.
 const PAGES: Record<
-  Exclude<keyof typeof paths, "login" | "backup" | "network"> | "notFound",
+  Exclude<keyof typeof paths, "login" | "backup" | "network" | "blueprint"> | "notFound",
   string
 > = {
   overview: paths.overview(),
@@ -33,6 +33,7 @@ const PAGES: Record<
   backups: paths.backups(),
   secrets: paths.secrets(),
   securityGroups: paths.securityGroups(),
+  blueprints: paths.blueprints(),
   sites: paths.sites(),
   site: paths.site("central"),
   hosts: paths.hosts(),

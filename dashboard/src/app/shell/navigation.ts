@@ -16,6 +16,7 @@ import {
   Globe,
   HardDrive,
   KeyRound,
+  Layers,
   LayoutDashboard,
   ListChecks,
   LockKeyhole,
@@ -73,6 +74,7 @@ const GROUPS: Record<string, Destination[]> = {
   ],
   Infrastructure: [
     { label: "Sites", to: paths.sites(), icon: MapPin, reads: "sites", bySite: true, key: "s" },
+    { label: "Blueprints", to: paths.blueprints(), icon: Layers, reads: "blueprints" },
     { label: "Hosts", to: paths.hosts(), icon: Server, reads: "hosts", bySite: true, key: "h" },
     { label: "Networks", to: paths.networks(), icon: Cable, reads: "networks", bySite: true },
     { label: "Scheduling", to: paths.scheduling(), icon: Scale, reads: "vms" },

@@ -27,6 +27,8 @@ function problemPath({ kind, name, project }: Problem): string {
     schedule: paths.schedule(object),
     repository: paths.backups("repositories"),
     backup: paths.backup(object),
+    blueprint: paths.blueprint(name),
+    "git-source": paths.blueprints(),
   };
   return links[kind];
 }

@@ -4,6 +4,7 @@ import { useState } from "react";
 import { api, type Schema, unwrap } from "~/api";
 import * as bounds from "~/api/bounds";
 import { ifUnchanged, useDraft } from "~/pages/alerts/draft";
+import { type Variables, VariablesField } from "~/pages/blueprints/VariablesField";
 import { Binding } from "~/pages/vm-form/binding";
 import {
   CheckboxField,
@@ -87,6 +88,10 @@ export function SiteDialog({ old, onClose }: { old?: Site; onClose: () => void }
       <TextField {...draft.nameField} />
       <TextField label="Description" {...spec.text("description")} />
       <LabelsField value={labels} onChange={setLabels} />
+      <VariablesField
+        hint="They replace those of a blueprint"
+        {...spec.field<Variables>("variables", {})}
+      />
       <TextField
         label="Time zone"
         placeholder="UTC"
@@ -96,7 +101,7 @@ export function SiteDialog({ old, onClose }: { old?: Site; onClose: () => void }
       <ListField
         label="Maintenance windows"
         placeholder="Any time"
-        hint="When automatic rebalancing may move VMs, such as 22:00-06:00"
+        hint="When upgrades, rollouts and rebalancing may disturb the site, such as 22:00-06:00"
         {...spec.field<string[]>("maintenance_windows", [])}
       />
       <TextField

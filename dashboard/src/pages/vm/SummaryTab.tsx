@@ -116,6 +116,15 @@ export function SummaryTab({ vm }: { vm: Vm }) {
             items={[
               ["Host", hostLink],
               ["Site", <SiteLink key="site" name={vm.site} />],
+              vm.health
+                ? [
+                    "Health",
+                    "reason" in vm.health
+                      ? `Unhealthy: ${vm.health.reason}`
+                      : sentenceCase(vm.health.state),
+                  ]
+                : null,
+              vm.next_image ? ["Next image", vm.next_image] : null,
               [
                 "IP addresses",
                 addresses.length === 0

@@ -1,8 +1,8 @@
-// Dialogs that rename, clone, export, repin or delete a VM.
+// Dialogs that rename, clone, rebuild, export, repin or delete a VM.
 
 import { useState } from "react";
 import { useNavigate, useParams } from "react-router";
-import { api, unwrap, withRefreshPaused } from "~/api";
+import { api, unwrap, useList, withRefreshPaused } from "~/api";
 import { paths } from "~/lib/paths";
 import { offerUndo } from "~/pages/trash/restore";
 import {
@@ -10,6 +10,7 @@ import {
   Command,
   ConfirmDialog,
   FormDialog,
+  SelectField,
   TextArea,
   TextField,
   toast,
@@ -44,6 +45,36 @@ export function RenameDialog({ vm, onClose }: VmDialogProps) {
         onChange={setName}
       />
     </FormDialog>
+  );
+}
+
+/** Replaces a VM's root disk by a new one from an image. */
+export function RebuildDialog({ vm, onClose }: VmDialogProps) {
+  const images = useList("/api/v1/images", { project: vm.project }, { all: true });
+  const [image, setImage] = useState(vm.spec.image ?? "");
+  const rebuild = () =>
+    unwrap(api.POST("/api/v1/vms/{vm}/rebuild", { params: vmParams(vm), body: { image } }));
+  return (
+    <ConfirmDialog
+      title={`Rebuild ${vm.name}`}
+      confirmLabel="Rebuild"
+      typed={vm.name}
+      onConfirm={rebuild}
+      onClose={onClose}
+    >
+      <p>
+        The VM restarts with a new root disk, and keeps its data disks and addresses. If it fails
+        its health check, it gets its previous root disk back. Otherwise that disk moves to the
+        trash.
+      </p>
+      <SelectField
+        label="Image"
+        name="/image"
+        options={images.items.map((it) => ({ value: it.id, label: it.name }))}
+        value={image}
+        onChange={setImage}
+      />
+    </ConfirmDialog>
   );
 }
 

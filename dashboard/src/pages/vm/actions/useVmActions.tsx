@@ -5,6 +5,7 @@ import {
   CircleStop,
   Copy,
   Cpu,
+  Disc3,
   Download,
   Globe,
   Pause,
@@ -23,7 +24,14 @@ import { PeerMigrationDialog } from "~/pages/federation/transfers";
 import type { MenuItem } from "~/ui";
 import { MigrateDialog } from "../migration/MigrateDialog";
 import { isActive, obstacle, showWarnings, type Vm, type VmDialogProps, vmParams } from "../vm";
-import { CloneDialog, DeleteDialog, ExportDialog, RenameDialog, RepinDialog } from "./dialogs";
+import {
+  CloneDialog,
+  DeleteDialog,
+  ExportDialog,
+  RebuildDialog,
+  RenameDialog,
+  RepinDialog,
+} from "./dialogs";
 import { ResetDialog, RestartDialog, StopDialog } from "./power";
 
 /** An action on a VM. The VM's page shows a `prominent` one as a button. */
@@ -132,6 +140,13 @@ export function useVmActions() {
         disabledReason: refusal("rename"),
       },
       { label: "Clone", icon: Copy, onSelect: ask(CloneDialog), disabledReason: refusal("clone") },
+      {
+        label: "Rebuild",
+        icon: Disc3,
+        onSelect: ask(RebuildDialog),
+        needs: ["delete", "vms", vm.project],
+        disabledReason: refusal("rebuild"),
+      },
       {
         label: "Export disks",
         icon: Download,
