@@ -302,7 +302,7 @@ fn change_that_cuts_its_sites_off_stops_spreading() {
         world.run(1);
         world.restarted.clone().into_iter().for_each(|(n, _)| world.set_online(n, false));
     }
-    assert_eq!((world.blueprint().status.phase, world.restarted.len()), (RolloutPhase::Running, 2));
+    assert_eq!((world.blueprint().status.phase, world.restarted.len()), (RolloutPhase::Running, 1));
 }
 
 #[test]

@@ -18,8 +18,10 @@ struct SiteTally<'a> {
     /// Sites that the revision has changed, and that have passed their checks.
     passed: usize,
     failed: Vec<&'a Deployment>,
-    /// Sites in a wave that have no result yet, and can or cannot be reached.
+    /// Reachable sites in a wave that have no result yet.
     active: usize,
+    /// Sites in a wave that went offline before, or after, the revision changed them.
+    absent: usize,
     lost: usize,
     /// Reachable sites outside the waves, each with whether it is a canary.
     candidates: Vec<(bool, &'a Deployment)>,
@@ -49,8 +51,10 @@ pub(super) fn next_step(state: &State, blueprint: &Blueprint) -> Option<RolloutS
     let share = policy.waves.get(wave).map_or(100, |percent| usize::from(*percent));
     let is_canary_wave = wave == 0 && sites.canaries > 0;
     let quota = if is_canary_wave { sites.canaries } else { (sites.total * share).div_ceil(100) };
-    // A change that cuts sites off must not spread, so only as many are replaced as the wave has.
-    let used = sites.passed + sites.failed.len() + sites.active + sites.lost.saturating_sub(quota);
+    // The change may be what has cut a site off, so that site keeps its place. An absent site still
+    // gets the revision on its return, so only as many are replaced as the wave has.
+    let offline = sites.lost + sites.absent.saturating_sub(quota);
+    let used = sites.passed + sites.failed.len() + sites.active + offline;
     let free = quota.saturating_sub(used);
     if free > 0 && !sites.candidates.is_empty() {
         sites.candidates.sort_by_key(|&(is_canary, site)| (!is_canary, &site.spec.site));
@@ -94,7 +98,8 @@ impl<'a> SiteTally<'a> {
                 let is_admitted = deployment.status.admitted_to == latest;
                 match (is_admitted, state.reaches_deployment(blueprint, deployment)) {
                     (true, true) => tally.active += 1,
-                    (true, false) => tally.lost += 1,
+                    (true, false) if deployment.status.is_dirty => tally.lost += 1,
+                    (true, false) => tally.absent += 1,
                     (false, true) => tally.candidates.push((is_canary, deployment)),
                     (false, false) => {}
                 }
