@@ -5,6 +5,7 @@ mod page;
 mod power;
 mod recovery;
 mod revocation;
+mod rollout;
 mod witness;
 
 use std::fs;
