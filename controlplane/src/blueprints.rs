@@ -12,6 +12,7 @@ use novacron_controlplane_core::controllers::blueprint::JobError;
 use novacron_controlplane_core::resources::identity::access::Credential;
 use novacron_controlplane_core::resources::identity::secret::SecretSpec;
 use novacron_controlplane_core::resources::operation::OperationKind;
+use novacron_controlplane_core::resources::vm::admission::VmRequest;
 use novacron_protocol::blueprint::{BLUEPRINT_LABEL, BLUEPRINT_SITE_LABEL, ResourceName};
 use novacron_protocol::identity::access::{AccessKind, Verb};
 use novacron_protocol::identity::secret::{REDACTED, Sealed};
@@ -194,6 +195,7 @@ pub(crate) async fn restart(
     state: &State,
     vms: &[(VmId, Option<ImageId>)],
 ) -> Result<(), JobError> {
+    let mut requests = Vec::new();
     for (vm, image) in vms.iter().filter_map(|(id, image)| Some((state.vm(*id)?, image))) {
         let open = state.open_operation_of(vm.meta.id).map(|operation| operation.spec.kind);
         let (action, body) = match open {
@@ -204,7 +206,15 @@ pub(crate) async fn restart(
             }
             _ => continue,
         };
-        api.change(Method::POST, "vms", &vm.meta.id.to_string(), action, body).await?;
+        // If only some began, the next job would repeat a rebuild that has failed meanwhile.
+        let request = if body.is_some() { VmRequest::Rebuild } else { VmRequest::Restart };
+        if let Some(refusal) = state.refusal(vm, request).filter(|_| vm.status.host.is_some()) {
+            return Err(JobError::Busy(format!("{vm} {refusal}")));
+        }
+        requests.push((vm.meta.id, action, body));
+    }
+    for (vm, action, body) in requests {
+        api.change(Method::POST, "vms", &vm.to_string(), action, body).await?;
     }
     Ok(())
 }

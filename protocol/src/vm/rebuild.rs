@@ -20,6 +20,9 @@ pub struct DesiredRebuild {
     pub rollbacks: u32,
     /// Whether the VM must keep or get back its previous root disk, unless it has passed its check.
     pub is_cancelled: bool,
+    /// Whether the VM was meant to run at the time of the order, and so must pass its health check.
+    #[serde(default)]
+    pub needs_check: bool,
     /// The control plane sends `Pending`. The agent sets the others in its copy, from its journal.
     pub phase: RebuildPhase,
 }

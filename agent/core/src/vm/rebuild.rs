@@ -15,6 +15,7 @@ use super::transition::VmPhase;
 use super::{VmReconciler, VmTask};
 
 const CANCELLED: &str = "it was cancelled";
+const STOPPED: &str = "the VM was stopped before it had passed its health check";
 
 /// What has happened in the current phase.
 #[derive(Debug, Default)]
@@ -130,11 +131,10 @@ impl VmReconciler {
             Phase::Installing | Phase::Checking if rebuild.is_cancelled => roll_back(CANCELLED),
             Phase::Installing if self.rebuild.is_task_done => match target {
                 TargetState::Running => Phase::Checking,
+                _ if rebuild.needs_check => roll_back(STOPPED),
                 _ => Phase::Committing,
             },
-            Phase::Checking if target != TargetState::Running => {
-                roll_back("the VM was stopped before it had passed its health check")
-            }
+            Phase::Checking if target != TargetState::Running => roll_back(STOPPED),
             Phase::Installing | Phase::Checking if failure.is_some() => roll_back(&failure?.reason),
             Phase::Installing | Phase::Checking if is_overdue => {
                 let retry = self.retry.as_ref().map(|retry| retry.reason.as_str());

@@ -21,7 +21,11 @@ impl VmFiles {
     ) -> StorageResult<()> {
         let Some((root, base)) = self.closed_root(vm, images)? else { return Ok(()) };
         if self.committed_restore(vm.id).map_err(disk)? != Some(id) {
-            create_root(vm, &root.staged(), &base)?;
+            // A reinstalled host has lost its record, but a pool still has both disks. Another exchange would
+            // put the new root disk in the place of the previous one.
+            if !root.replaced_by(id).exists()? {
+                create_root(vm, &root.staged(), &base)?;
+            }
             self.commit_restore(vm.id, id, &[root], None).map_err(disk)?;
             self.install_restore(vm.id)?;
         }
@@ -36,7 +40,12 @@ impl VmFiles {
         id: OperationId,
         images: &ImageStore,
     ) -> StorageResult<()> {
-        let is_installed = self.committed_restore(vm.id).map_err(disk)? == Some(id);
+        let has_previous = || {
+            let root = vm.boot_disk().map(|_| self.restorable_disks(vm)).transpose()?;
+            root.map_or(Ok(false), |disks| disks[0].replaced_by(id).exists())
+        };
+        let is_installed =
+            self.committed_restore(vm.id).map_err(disk)? == Some(id) || has_previous()?;
         if is_installed && let Some((root, base)) = self.closed_root(vm, images)? {
             let rollback = OperationId::from_uuid(derived_id(id.as_uuid(), b"rollback"));
             let (current, previous, failed) =

@@ -60,6 +60,8 @@ struct DeploymentRecord {
     /// When any attempt was last seen, and when one that corrects drift.
     attempted_at: Option<Duration>,
     corrected_at: Option<Duration>,
+    /// For how long the jobs of the attempt have been blocked.
+    blocked_for: Duration,
     observation: Observation,
 }
 
@@ -158,8 +160,13 @@ impl BlueprintController {
         result: Result<DeploymentStep, JobError>,
     ) -> Option<Command> {
         self.running_jobs.remove(&job.deployment);
-        let status = &state.deployment(job.deployment)?.1.status;
+        let (blueprint, Deployment { status, .. }) = state.deployment(job.deployment)?;
         let record = self.records.entry(job.deployment).or_default();
+        // The time outside the window, or without the uplink, does not count.
+        let pause = record.last_job.map_or(Duration::ZERO, |it| (now - it.1).min(2 * JOB_INTERVAL));
+        let is_blocked = matches!(result, Err(JobError::Busy(_))) && job.kind != JobKind::Compare;
+        record.blocked_for = if is_blocked { record.blocked_for + pause } else { Duration::ZERO };
+        let timeout = Duration::from_secs(blueprint.spec.settings.rollout.timeout_s.into());
         record.last_job = Some((job.generation, now));
         let step = match (result, job.kind) {
             (Ok(step), _) => step,
@@ -169,6 +176,13 @@ impl BlueprintController {
             }
             (Err(JobError::Refused(reason)), JobKind::Compare) => {
                 DeploymentStep::SetDrift(vec![reason])
+            }
+            // A rollback keeps trying, because nothing comes after it.
+            (Err(JobError::Busy(reason)), _)
+                if record.blocked_for > timeout && !status.attempt.as_ref()?.is_rollback =>
+            {
+                record.blocked_for = Duration::ZERO;
+                DeploymentStep::Fail(shorten(format!("{reason}, for {} s", timeout.as_secs())))
             }
             (Err(JobError::Busy(reason)), _) => DeploymentStep::Note(shorten(reason)),
             (Err(JobError::Refused(reason)), _) => DeploymentStep::Fail(shorten(reason)),

@@ -49,7 +49,7 @@ impl State {
     }
 
     /// Returns why the activities of `vm` refuse `request`, as a phrase that follows "it".
-    pub(crate) fn refusal(&self, vm: &Vm, request: VmRequest) -> Option<String> {
+    pub fn refusal(&self, vm: &Vm, request: VmRequest) -> Option<String> {
         self.admission(vm, |activity| admit(activity, request)).err()
     }
 

@@ -13,11 +13,13 @@ use novacron_controlplane_core::controllers::blueprint::{
     BlueprintController, DeploymentJob, JobError, JobKind,
 };
 use novacron_controlplane_core::resources::blueprint::{Blueprint, StoredBlueprint};
+use novacron_controlplane_core::resources::vm::action::VmAction;
 use novacron_controlplane_core::store::Manifest;
 use novacron_protocol::blueprint::{BlueprintSpec, RolloutAction, RolloutPhase, VariableValue};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::secret::Sealed;
 use novacron_protocol::site::SiteSpec;
+use novacron_protocol::vm::StopMode;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::vm::rebuild::{ImageDownload, RebuildPhase, RebuildProgress};
 use novacron_protocol::wire::desired::{DesiredVm, ObservedVm};
@@ -37,6 +39,7 @@ struct World {
     /// The sites whose guests have been restarted, with the image.
     restarted: BTreeSet<(u128, u8)>,
     jobs: usize,
+    is_blocked: bool,
 }
 
 fn image(n: u8) -> ImageId {
@@ -80,7 +83,8 @@ impl World {
         lab.apply(Command::create(Manifest::new(ObjectId::from_uuid(id(1)), name("shop"), spec)))
             .unwrap();
         let (controller, offline, restarted) = Default::default();
-        let mut world = Self { lab, controller, sites, offline, restarted, jobs: 0 };
+        let mut world =
+            Self { lab, controller, sites, offline, restarted, jobs: 0, is_blocked: false };
         world.run(60);
         assert_eq!(world.blueprint().status.phase, RolloutPhase::Done);
         world
@@ -175,6 +179,9 @@ impl World {
             JobKind::Update => {
                 DeploymentStep::Updated { resources: Vec::new(), vms: vec![(id, Some(wanted))] }
             }
+            JobKind::Restart if differs && self.is_blocked => {
+                return Err(JobError::Busy("it is busy".to_owned()));
+            }
             JobKind::Restart if differs => {
                 let operation = operation(10_000 + u128::from(self.lab.index));
                 let rebuild =
@@ -237,6 +244,36 @@ fn image_spreads_in_waves_around_an_offline_site_which_catches_up() {
     world.set_online(1, true);
     world.run(20);
     assert_eq!(world.images(), "2222222222");
+}
+
+#[test]
+fn site_with_a_stopped_vm_is_no_canary() {
+    let mut world = World::new(10);
+    world.lab.act(1, VmAction::Stop(StopMode::Graceful), 900).unwrap();
+    world.push(BROKEN);
+    world.run(30);
+    assert_eq!(world.restarted, [(2, BROKEN)].into());
+}
+
+#[test]
+fn blocked_site_fails_after_the_timeout() {
+    let mut world = World::new(2);
+    world.edit(|spec| spec.rollout.timeout_s = 60);
+    world.is_blocked = true;
+    world.push(2);
+    world.run(50);
+    assert_eq!(world.blueprint().status.phase, RolloutPhase::Running);
+    world.run(50);
+    assert_eq!(
+        world.blueprint().status.reason.as_deref(),
+        Some("site shop-01: it is busy, for 60 s")
+    );
+}
+
+#[test]
+fn vm_of_a_blueprint_keeps_its_name() {
+    let rename = VmCommand::Rename { vm: vm(1), name: name("mine"), expected: None };
+    assert!(World::new(1).lab.apply(rename).unwrap_err().message.contains("a blueprint names it"));
 }
 
 #[test]

@@ -133,6 +133,7 @@ pub(super) async fn create<S: Creatable>(
     let dry_run = ctx.params.flag("dry_run")?;
     let NewObject { id, spec, token } = S::create(ctx.new_id(), body.spec)?;
     S::authorize(&ctx, None, &spec)?;
+    S::authorize_labels(&ctx, &body.name, None, &body.labels)?;
     let manifest = Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) };
     submit_new(&ctx, manifest, token, dry_run).await
 }
@@ -183,6 +184,9 @@ pub(crate) async fn update<S: Updatable>(
     }
     manifest.spec.update(body.spec)?;
     S::authorize(&ctx, Some(&current.spec), &manifest.spec)?;
+    if manifest.labels != current.meta.labels {
+        S::authorize_labels(&ctx, &body.name, Some(&current.meta.labels), &manifest.labels)?;
+    }
     let mut changes = diff::between("labels", &current.meta.labels, &manifest.labels);
     changes.extend(diff::between("", &current.spec.to_input(), &manifest.spec.to_input()));
     let command = Command::update(manifest, ctx.expected);

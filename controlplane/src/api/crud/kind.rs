@@ -4,6 +4,7 @@ use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::Kind;
 use novacron_controlplane_core::store::Object;
 use novacron_protocol::identity::access::AccessKind;
+use novacron_protocol::{Labels, Name};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use utoipa::ToSchema;
@@ -42,6 +43,16 @@ pub(crate) trait Updatable: ApiKind {
 
     /// Checks permissions that depend on the spec's content. `old` is `None` for a new resource.
     fn authorize(_: &RequestContext, _old: Option<&Self>, _new: &Self) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// The same for the labels of the resource `name`, if it is new or they change.
+    fn authorize_labels(
+        _: &RequestContext,
+        _name: &Name,
+        _old: Option<&Labels>,
+        _new: &Labels,
+    ) -> Result<(), ApiError> {
         Ok(())
     }
 }

@@ -187,6 +187,28 @@ impl Updatable for SiteSpec {
             .blueprints()
             .try_for_each(|it| blueprint::require_rights_of(ctx, &state, it.spec.user))
     }
+
+    /// Labels choose the blueprints of a site, and their templates read them.
+    fn authorize_labels(
+        ctx: &RequestContext,
+        name: &novacron_protocol::Name,
+        old: Option<&novacron_protocol::Labels>,
+        new: &novacron_protocol::Labels,
+    ) -> Result<(), ApiError> {
+        let state = ctx.api.cluster.state();
+        for blueprint in state.blueprints() {
+            if old
+                .into_iter()
+                .chain([new])
+                .any(|it| blueprint.spec.settings.selector.selects_site(name, it))
+            {
+                let allowed = ctx.caller.require(&state, Verb::Write, AccessKind::Blueprints, None);
+                allowed.map_err(|error| error.hint("a blueprint selects the site"))?;
+                blueprint::require_rights_of(ctx, &state, blueprint.spec.user)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Creatable for SiteSpec {

@@ -16,6 +16,8 @@ use tempfile::TempDir;
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// Limit on the directory of the manifests, as an archive.
 const TREE_BYTES_MAX: usize = 32 << 20;
+/// A header, and padding.
+const TAR_BYTES_PER_FILE: usize = 1024;
 /// The environment variables that `git` inherits.
 const INHERITED: [&str; 6] =
     ["PATH", "https_proxy", "HTTPS_PROXY", "http_proxy", "no_proxy", "NO_PROXY"];
@@ -129,14 +131,21 @@ impl<'a> Checkout<'a> {
     /// Writes the directory of the manifests to disk. Links are refused, because they could point to
     /// this member's files.
     fn extract(&self, commit: &str) -> io::Result<PathBuf> {
-        let archive =
-            self.git(&["archive", "--format=tar", &format!("{commit}:{}", self.spec.path)])?;
-        if archive.len() > TREE_BYTES_MAX {
+        // The size comes first, because a small commit can unpack to gigabytes.
+        let parts = self.spec.path.split('/').filter(|part| !matches!(*part, "" | "."));
+        let source = format!("{commit}:{}", Vec::from_iter(parts).join("/"));
+        self.git(&["cat-file", "-e", &source])
+            .map_err(|_| io::Error::other("there is no such directory"))?;
+        let sizes = self.git_text(&["ls-tree", "-r", "--format=%(objectsize)", &source])?;
+        let sizes = sizes
+            .lines()
+            .map(|size| size.parse().unwrap_or(0_usize).saturating_add(TAR_BYTES_PER_FILE));
+        if sizes.fold(0, usize::saturating_add) > TREE_BYTES_MAX {
             return Err(io::Error::other(
                 "it is larger than 32 MiB; give the manifests a directory of their own",
             ));
         }
-        let tree = self.path("tree");
+        let (archive, tree) = (self.git(&["archive", "--format=tar", &source])?, self.path("tree"));
         fs::create_dir(&tree)?;
         for entry in tar::Archive::new(archive.as_slice()).entries()? {
             let mut entry = entry?;

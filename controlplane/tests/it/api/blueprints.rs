@@ -205,4 +205,10 @@ fn nobody_gains_a_permission_through_a_blueprint() {
         &json!({ "name": "oslo", "spec": { "variables": { "role": "x" } } }),
     )
     .expect(403);
+    let site = |name, kind| json!({ "name": name, "labels": { "kind": kind }, "spec": {} });
+    as_ann("PUT", "/sites/oslo", &site("oslo", "shop")).expect(200);
+    as_ann("PUT", "/sites/oslo", &site("oslo", "depot")).expect(403);
+    as_ann("POST", "/sites", &site("home", "shop")).expect(403);
+    as_ann("POST", "/sites", &site("home", "depot")).expect(201);
+    as_ann("PUT", "/sites/home", &site("home", "shop")).expect(403);
 }

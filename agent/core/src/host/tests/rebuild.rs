@@ -31,6 +31,7 @@ fn ordered(is_cancelled: bool) -> JournalState {
         previous: boot(OLD),
         rollbacks: 1,
         is_cancelled,
+        needs_check: true,
         phase,
     }));
     JournalState { desired: set(1, vec![vm]), ..JournalState::default() }
@@ -116,6 +117,15 @@ fn new_root_disk_stays_only_if_its_guest_is_healthy() {
             );
         }
     }
+}
+
+#[test]
+fn guest_that_is_stopped_on_site_does_not_keep_an_unchecked_root_disk() {
+    let (mut state, mut guest) = (ordered(false), running_guest());
+    state.desired.vms[0].target = TargetState::Stopped;
+    let (phase, _) = run(state, &mut guest, true, 0);
+    assert!(matches!(phase, RebuildPhase::RolledBack(_)), "{phase:?}");
+    assert_eq!((guest.root.as_str(), guest.is_committed), (OLD, false));
 }
 
 #[test]

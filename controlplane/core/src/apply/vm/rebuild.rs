@@ -5,7 +5,7 @@
 
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::vm::rebuild::{DesiredRebuild, RebuildPhase};
-use novacron_protocol::vm::{StopMode, VmSpec};
+use novacron_protocol::vm::{StopMode, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, ImageId, LogIndex, OperationId, VmId};
 
 use super::check_feasible;
@@ -125,9 +125,15 @@ impl Transaction<'_> {
             return self.end_operation(operation, OperationStatus::Failed { reason });
         }
         let (target, rollbacks) = (vm.status.target, vm.status.rollbacks + 1);
-        let phase = RebuildPhase::Pending;
-        let rebuild =
-            DesiredRebuild { id: operation, previous, rollbacks, is_cancelled: false, phase };
+        let (phase, needs_check) = (RebuildPhase::Pending, target == TargetState::Running);
+        let rebuild = DesiredRebuild {
+            id: operation,
+            previous,
+            rollbacks,
+            is_cancelled: false,
+            needs_check,
+            phase,
+        };
         self.update_vm(id, |status| (status.rebuild, status.action) = (Some(rebuild.into()), None));
         self.retarget(id, target, StopMode::Graceful);
     }

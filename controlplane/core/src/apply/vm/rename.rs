@@ -26,6 +26,12 @@ impl Transaction<'_> {
             return Ok(outcome);
         }
         self.admit(vm, VmRequest::Rename)?;
+        // The blueprint would miss the VM, and create it again with empty disks.
+        if self.deployment_in(&vm.meta.labels).is_some() {
+            return Err(conflict!(
+                "cannot rename {vm}: a blueprint names it; remove its label `blueprint` first"
+            ));
+        }
         if let Some(other) = self.resources.vms.by_name(vm.meta.project.as_str(), name) {
             let message = format!("cannot rename {vm}: {other} already exists");
             return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));

@@ -3,6 +3,7 @@
 //! A wave is a number of sites, not a list, so a site that is offline leaves its place to another.
 
 use novacron_protocol::blueprint::RolloutPhase;
+use novacron_protocol::vm::TargetState;
 
 use crate::command::RolloutStep;
 use crate::resources::blueprint::{Blueprint, Deployment};
@@ -57,7 +58,9 @@ pub(super) fn next_step(state: &State, blueprint: &Blueprint) -> Option<RolloutS
     let used = sites.passed + sites.failed.len() + sites.active + offline;
     let free = quota.saturating_sub(used);
     if free > 0 && !sites.candidates.is_empty() {
-        sites.candidates.sort_by_key(|&(is_canary, site)| (!is_canary, &site.spec.site));
+        sites.candidates.sort_by_cached_key(|&(is_canary, site)| {
+            (has_stopped_vm(state, blueprint, site), !is_canary, &site.spec.site)
+        });
         return Some(RolloutStep::Admit(
             sites.candidates.iter().take(free).map(|it| it.1.meta.id).collect(),
         ));
@@ -72,6 +75,13 @@ pub(super) fn next_step(state: &State, blueprint: &Blueprint) -> Option<RolloutS
     } else {
         (sites.passed >= sites.lost.max(1) && quota < sites.total).then_some(RolloutStep::NextWave)
     }
+}
+
+/// Such a VM changes without a check, so its site proves nothing.
+fn has_stopped_vm(state: &State, blueprint: &Blueprint, site: &Deployment) -> bool {
+    state
+        .deployed_vms(blueprint, &site.spec.site)
+        .any(|vm| vm.status.target != TargetState::Running)
 }
 
 impl<'a> SiteTally<'a> {

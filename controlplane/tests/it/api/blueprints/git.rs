@@ -1,5 +1,7 @@
 //! Tests of Git sources against Git's own HTTP server.
 
+mod integrations;
+
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -120,6 +122,9 @@ fn good_commit_is_applied_and_a_bad_or_empty_one_changes_nothing() {
     repository.shell("ln -s README fleet/a.yaml");
     repository.commit("");
     assert!(sync(&member).unwrap_err().ends_with("a.yaml is a symbolic link"));
+    repository.shell("rm fleet/a.yaml; truncate -s 33M fleet/large");
+    repository.commit("");
+    assert!(sync(&member).unwrap_err().contains("larger than 32 MiB"));
     assert_eq!(role_in(&member, "oslo"), "fast");
 }
 
