@@ -1,6 +1,7 @@
 //! Communication with the control plane: joining, sessions, RPCs and bandwidth caps.
 
 pub(crate) mod bandwidth_caps;
+pub mod claim;
 pub(crate) mod diagnosis;
 pub mod join;
 pub mod members;

@@ -10,7 +10,7 @@
 //! A host never stores its own unlock key on disk. It gets it from another host, or derives it from the
 //! storage keys that a member sends.
 
-mod tpm;
+pub(crate) mod tpm;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

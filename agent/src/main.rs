@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use novacron_agent::allocator;
 use novacron_agent::blocking::in_runtime;
 use novacron_agent::config::Config;
+use novacron_agent::control::claim;
 use novacron_agent::control::join::{self, JoinMode};
 use novacron_agent::control::members::MembersFile;
 use novacron_agent::fencing::daemon;
@@ -16,6 +17,7 @@ use novacron_agent::runtime;
 use novacron_agent::runtime::check::{self, CheckStatus};
 use novacron_daemon::{log, systemd};
 use novacron_protocol::DialAddress;
+use novacron_protocol::wire::claim::ClusterContact;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::join_token::JoinToken;
 
@@ -50,6 +52,19 @@ enum Command {
         again: bool,
         /// Authenticate with this join token from `novacron token create --role host`
         token: String,
+    },
+    /// Show a claim code, wait until an admin claims this machine, then print its name and exit
+    AwaitClaim {
+        #[command(flatten)]
+        config: ConfigFile,
+        /// Rejoin under this machine's existing host identity, by a claim with `--replace`
+        #[arg(long)]
+        again: bool,
+        /// Also keep the claim code and the current state in this file
+        #[arg(long, value_name = "FILE")]
+        status_file: Option<PathBuf>,
+        /// Ask this cluster, as printed by `novacron host image --print`
+        contact: ClusterContact,
     },
     /// Follow the cluster's only member to a new address; takes effect when the agent restarts
     SetMemberAddress {
@@ -140,6 +155,21 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             let entry = if again { JoinMode::Rejoin } else { JoinMode::First };
             let joined = in_runtime(join::join(&config, &token, entry))?.context("cannot join")?;
             println!("joined cluster {} as host {} ({})", joined.cluster, joined.name, joined.host);
+            Ok(())
+        }
+        Command::AwaitClaim { config, again, status_file, contact } => {
+            let mode = if again { JoinMode::Rejoin } else { JoinMode::First };
+            let show = |text: &str| {
+                eprint!("{text}");
+                if let Some(Err(error)) =
+                    status_file.as_ref().map(|file| std::fs::write(file, text))
+                {
+                    eprintln!("cannot write the status file: {error}");
+                }
+            };
+            let name =
+                in_runtime(Box::pin(claim::await_claim(&config.load()?, &contact, mode, show)))?;
+            println!("{}", name.context("cannot join")?);
             Ok(())
         }
         Command::SetMemberAddress { config, address } => {

@@ -31,5 +31,6 @@ pub mod tasks;
 pub mod telemetry;
 mod threads;
 pub mod tls;
+pub mod waiting;
 
 pub use novacron_daemon::clock;

@@ -1,5 +1,7 @@
 //! Inventory and health of a hypervisor host.
 
+pub mod system;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +10,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
 
+use self::system::SystemSummary;
 use crate::encoding::intern::Interner;
 use crate::network::NetworkReport;
 use crate::scheduling::cloud::CloudOffer;
@@ -73,6 +76,9 @@ pub struct HostInventory {
     pub drive_faults: DriveFaults,
     #[serde(default, skip_serializing_if = "crate::encoding::tagged::is_default")]
     pub devices: Box<DeviceReport>,
+    /// `None` if the host has no `novacron-updater`, or no apt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system: Option<Box<SystemSummary>>,
 }
 
 crate::impl_tagged!(HostInventory);
@@ -103,6 +109,7 @@ impl HostInventory {
             encryption: Box::default(),
             devices: Box::default(),
             drive_faults: DriveFaults::new(),
+            system: None,
         }
     }
 

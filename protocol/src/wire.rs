@@ -3,7 +3,7 @@
 //! | module | peers | transport |
 //! |---|---|---|
 //! | [`hello`] | any two nodes | first frame of every session |
-//! | [`join`] | joining node and member | a separate ALPN that needs no client certificate |
+//! | [`join`], [`claim`] | joining node and member | a separate ALPN that needs no client certificate |
 //! | [`agent`] | agent and member | one long-lived stream per traffic class (send priority) |
 //! | [`desired`], [`signed`] | agent and leader | parts of [`agent`] messages |
 //! | [`site`] | hosts of a site, and members | frames in traffic class `lease` |
@@ -20,6 +20,7 @@
 pub mod agent;
 pub mod authority;
 pub mod call;
+pub mod claim;
 pub mod class;
 pub mod desired;
 pub mod fault;

@@ -12,9 +12,12 @@ use novacron_protocol::federation::peer::{PeerContact, PeeringRequest};
 use novacron_protocol::federation::token::PeerToken;
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
-use novacron_protocol::wire::join::{AdmissionRequest, JoinRejection, JoinRequest, JoinResponse};
+use novacron_protocol::wire::claim::{ClaimRequest, ClusterContact, TpmKeyHash};
+use novacron_protocol::wire::join::{
+    AdmissionRequest, ClaimResponse, JoinRejection, JoinRequest, JoinResponse,
+};
 use novacron_protocol::wire::join_token::JoinToken;
-use novacron_protocol::{ClusterId, DialAddress};
+use novacron_protocol::{ClusterId, DialAddress, Digest};
 use tokio::time::timeout;
 
 use crate::close::CloseReason;
@@ -61,6 +64,26 @@ pub async fn request_peering(
     request_admission(&token.members, &pinned, &AdmissionRequest::Peer(request))
         .await
         .expect("a token names at least one member")
+}
+
+/// Asks the cluster at `contact` whether an admin has claimed this machine.
+///
+/// # Errors
+/// As for [`join_any`].
+pub async fn request_claim(
+    contact: &ClusterContact,
+    request: &ClaimRequest,
+) -> Result<JoinResponse, JoinError> {
+    let pinned =
+        ExpectedServer::Pinned { cluster: contact.cluster, fingerprint: contact.ca_fingerprint };
+    request_admission(&contact.members, &pinned, &AdmissionRequest::Claim(request.clone()))
+        .await
+        .expect("a contact names at least one member")
+}
+
+/// Hashes a TPM's endorsement key (DER).
+pub fn tpm_key_hash(endorsement_key: &[u8]) -> TpmKeyHash {
+    TpmKeyHash(Digest(fingerprint(endorsement_key)))
 }
 
 /// Sends `request` to each member until one gives a response other than
@@ -167,9 +190,12 @@ fn join_error(error: ConnectError) -> JoinError {
 
 fn named_cluster(response: &JoinResponse) -> Option<(ClusterId, &TrustBundle)> {
     match response {
-        JoinResponse::Host(welcome) => Some((welcome.cluster, &welcome.trust)),
+        JoinResponse::Host(welcome)
+        | JoinResponse::Claim(ClaimResponse::Claimed { welcome, .. }) => {
+            Some((welcome.cluster, &welcome.trust))
+        }
         JoinResponse::Member(welcome) => Some((welcome.cluster, &welcome.trust)),
         JoinResponse::Peer { cluster, contact } => Some((*cluster, &contact.trust)),
-        JoinResponse::Rejected(_) => None,
+        JoinResponse::Rejected(_) | JoinResponse::Claim(_) => None,
     }
 }

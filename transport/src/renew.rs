@@ -117,7 +117,9 @@ pub async fn reenrol(
             Ok(welcome.certificate)
         }
         JoinResponse::Rejected(rejection) => Err(rejection.into()),
-        JoinResponse::Member(_) | JoinResponse::Peer { .. } => Err(RenewError::UnexpectedResponse),
+        JoinResponse::Member(_) | JoinResponse::Peer { .. } | JoinResponse::Claim(_) => {
+            Err(RenewError::UnexpectedResponse)
+        }
     }
 }
 

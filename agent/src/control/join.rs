@@ -79,67 +79,97 @@ pub async fn join(
     token: &JoinToken,
     mode: JoinMode,
 ) -> Result<JoinedHost, HostJoinError> {
-    let dir = &config.data_dir;
     if token.role != JoinRole::Host {
         return Err(HostJoinError::WrongRole);
     }
-    make_dir(dir)?;
-    // The TPM may only be unavailable, so its files stay until the join has succeeded.
-    let is_lost = match HostKeys::open(config) {
-        Err(HostKeyError::Unseal { .. }) if mode == JoinMode::Rejoin => true,
-        opened => opened.map(|_| false)?,
-    };
-    let before = Identity::load(dir).ok();
-    check_existing_identity(before.as_ref(), token, mode)?;
-    let key = if is_lost { KeyRequest::generate() } else { KeyRequest::load_or_generate(dir) }?;
+    let attempt = JoinAttempt::begin(config, token.cluster, mode)?;
     let name = config.host_name().map_err(HostJoinError::Config)?;
     let request = JoinRequest {
         token: token.id,
         secret: token.secret,
         role: JoinRole::Host,
-        csr: key.csr().to_vec(),
+        csr: attempt.key.csr().to_vec(),
         name: name.clone(),
         member: None,
     };
     let welcome = match join_any(token, &request).await? {
         JoinResponse::Host(welcome) if welcome.cluster == token.cluster => welcome,
         JoinResponse::Rejected(rejection) => return Err(rejection.into()),
-        JoinResponse::Host(_) | JoinResponse::Member(_) | JoinResponse::Peer { .. } => {
+        JoinResponse::Host(_)
+        | JoinResponse::Member(_)
+        | JoinResponse::Peer { .. }
+        | JoinResponse::Claim(_) => {
             return Err(HostJoinError::WrongResponse);
         }
     };
-    let HostWelcome { cluster, host, certificate, trust, members } = welcome;
-    let recorded = || HostKeys::recorded_host(dir).filter(|_| is_lost).map(Peer::Host);
-    let (ours, theirs) = (before.as_ref().map(Identity::peer).or_else(recorded), Peer::Host(host));
-    if let Some(ours) = ours.filter(|ours| *ours != theirs) {
-        return Err(HostJoinError::OtherHost { ours, theirs });
-    }
-    let mut identity = key.into_identity_with(&certificate, trust)?;
-    if let Some(before) = &before {
-        identity.inherit(before);
-    }
-    if is_lost {
-        let aside = HostKeys::set_aside(dir)?;
-        tracing::warn!(to = %aside.display(), "moved the files that the TPM cannot unseal");
-        HostKeys::open(config)?;
-    }
-    // Save the identity last, because its presence marks the host as joined.
-    MembersFile::create(dir, &members)?;
-    identity.save(dir)?;
+    let (cluster, host) = (welcome.cluster, welcome.host);
+    attempt.finish(config, welcome)?;
     Ok(JoinedHost { cluster, host, name })
 }
 
-/// Checks that the host's existing identity, if any, allows joining with `token`.
+/// The key with which this host asks to join, and the identity that it had.
+pub(super) struct JoinAttempt {
+    pub(super) key: KeyRequest,
+    before: Option<Identity>,
+    /// Whether the TPM no longer unseals the host's files.
+    is_lost: bool,
+}
+
+impl JoinAttempt {
+    pub(super) fn begin(
+        config: &Config,
+        cluster: ClusterId,
+        mode: JoinMode,
+    ) -> Result<Self, HostJoinError> {
+        let dir = &config.data_dir;
+        make_dir(dir)?;
+        // The TPM may only be unavailable, so its files stay until the join has succeeded.
+        let is_lost = match HostKeys::open(config) {
+            Err(HostKeyError::Unseal { .. }) if mode == JoinMode::Rejoin => true,
+            opened => opened.map(|_| false)?,
+        };
+        let before = Identity::load(dir).ok();
+        check_existing_identity(before.as_ref(), cluster, mode)?;
+        let key = if is_lost { KeyRequest::generate() } else { KeyRequest::load_or_generate(dir) }?;
+        Ok(Self { key, before, is_lost })
+    }
+
+    /// Saves the host's new identity.
+    pub(super) fn finish(self, config: &Config, welcome: HostWelcome) -> Result<(), HostJoinError> {
+        let (Self { key, before, is_lost }, dir) = (self, &config.data_dir);
+        let HostWelcome { host, certificate, trust, members, .. } = welcome;
+        let recorded = || HostKeys::recorded_host(dir).filter(|_| is_lost).map(Peer::Host);
+        let (ours, theirs) =
+            (before.as_ref().map(Identity::peer).or_else(recorded), Peer::Host(host));
+        if let Some(ours) = ours.filter(|ours| *ours != theirs) {
+            return Err(HostJoinError::OtherHost { ours, theirs });
+        }
+        let mut identity = key.into_identity_with(&certificate, trust)?;
+        if let Some(before) = &before {
+            identity.inherit(before);
+        }
+        if is_lost {
+            let aside = HostKeys::set_aside(dir)?;
+            tracing::warn!(to = %aside.display(), "moved the files that the TPM cannot unseal");
+            HostKeys::open(config)?;
+        }
+        // Save the identity last, because its presence marks the host as joined.
+        MembersFile::create(dir, &members)?;
+        Ok(identity.save(dir)?)
+    }
+}
+
+/// Checks that the host's existing identity, if any, allows joining `cluster`.
 fn check_existing_identity(
     before: Option<&Identity>,
-    token: &JoinToken,
+    cluster: ClusterId,
     mode: JoinMode,
 ) -> Result<(), HostJoinError> {
     let Some(before) = before else { return Ok(()) };
     let Peer::Host(host) = before.peer() else { return Err(HostJoinError::WrongRole) };
     match mode {
         JoinMode::First => Err(HostJoinError::Already { host: host.to_string() }),
-        JoinMode::Rejoin if before.cluster() != token.cluster => Err(HostJoinError::OtherCluster),
+        JoinMode::Rejoin if before.cluster() != cluster => Err(HostJoinError::OtherCluster),
         JoinMode::Rejoin => Ok(()),
     }
 }

@@ -175,6 +175,7 @@ impl RpcHandler {
             }
             CallRequest::Power { ref bmc, action } => power::handle(bmc, action).await,
             CallRequest::Journal(ref query) => logs::handle(query).await,
+            CallRequest::SystemUpdates => upgrade::list_system_updates(),
             CallRequest::Drives => CallResponse::Drives(Box::new(self.drives.list().await)),
             CallRequest::FormatDrives(ref request) => {
                 let (dirs, request) = (Arc::clone(self.vms.dirs()), request.clone());

@@ -1,4 +1,4 @@
-//! Seals a key to the TPM with `tpm2-tools`.
+//! Seals a key to the TPM, and proves which TPM this is, with `tpm2-tools`.
 //!
 //! The key is bound to no PCR, so that an update of the firmware or the kernel cannot lock a remote host. It is
 //! also exempt from the TPM's dictionary attack protection (`noda`), which counts each power cut as an attack.
@@ -9,7 +9,8 @@ use std::io;
 use std::process::Command;
 use std::time::Duration;
 
-use novacron_protocol::identity::secret::SymmetricKey;
+use novacron_protocol::identity::secret::{Secret, SymmetricKey};
+use novacron_protocol::wire::claim::TpmEvidence;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -33,8 +34,44 @@ struct TpmSession<'a> {
     dir: TempDir,
 }
 
+/// A TPM's endorsement key.
+pub(crate) struct Endorsement<'a> {
+    tpm: TpmSession<'a>,
+    pub(crate) evidence: TpmEvidence,
+}
+
+impl<'a> Endorsement<'a> {
+    pub(crate) fn open(device: &'a str) -> io::Result<Self> {
+        let tpm = TpmSession::open(device)?;
+        tpm.run("tpm2_createek -G rsa -c endorsement -f der -u endorsement.der", &[])?;
+        tpm.run("tpm2_readpublic -c primary -n name", &[])?;
+        let read = |name| fs::read(tpm.dir.path().join(name));
+        let key_name = read("name")?
+            .try_into()
+            .map_err(|_| io::Error::other("the name has the wrong size"))?;
+        let evidence =
+            TpmEvidence { endorsement_key: read("endorsement.der")?, key_name, answer: None };
+        Ok(Self { tpm, evidence })
+    }
+
+    /// Decrypts the output of `tpm2_makecredential`.
+    pub(crate) fn activate(&self, credential: &[u8]) -> io::Result<Secret> {
+        let (tpm, dir) = (&self.tpm, self.tpm.dir.path());
+        fs::write(dir.join("credential"), credential)?;
+        tpm.run("tpm2_startauthsession --policy-session -S session", &[])?;
+        let line = "tpm2_activatecredential -c primary -C endorsement -P session:session -i credential -o secret";
+        let activated =
+            tpm.run("tpm2_policysecret -S session -c e", &[]).and_then(|_| tpm.run(line, &[]));
+        // A TPM has room for few sessions.
+        let _ = tpm.run("tpm2_flushcontext session", &[]);
+        activated?;
+        let secret = fs::read(dir.join("secret"))?.try_into();
+        secret.map(Secret).map_err(|_| io::Error::other("the secret has the wrong size"))
+    }
+}
+
 /// Returns the device for new keys, according to the setting `tpm`.
-pub(super) fn device(setting: &str) -> Option<&str> {
+pub(crate) fn device(setting: &str) -> Option<&str> {
     match setting {
         "none" => None,
         "auto" => {

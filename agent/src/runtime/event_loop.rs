@@ -722,6 +722,10 @@ impl Agent {
             is_witness: self.config.witness,
             encryption: Box::new(encryption),
             drive_faults: self.drives_rx.borrow().faults(),
+            // The report is missing for a moment whenever the updater restarts.
+            system: novacron_daemon::upgrade::system_report()
+                .map(|report| Box::new(report.summary))
+                .or_else(|| self.inventory.as_ref()?.system.clone()),
         };
         HostInventory {
             trash: trash::listings(&self.trash_rx.borrow(), trash_room(&inventory)),

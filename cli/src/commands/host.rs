@@ -1,15 +1,18 @@
 //! `novacron host`: manages hypervisor hosts.
 
 mod assign;
+mod claim;
 mod devices;
 mod drain;
 mod drives;
+mod image;
 mod interfaces;
 mod logs;
 pub(super) mod power;
 mod replace;
 mod revoke;
 mod site_move;
+mod updates;
 
 use clap::Subcommand;
 use novacron_api::host::{
@@ -39,6 +42,29 @@ pub(crate) enum HostCommand {
     Show {
         /// Name or ID of the host
         host: String,
+    },
+    /// Add this cluster's address to the host image, for USB or network boot
+    ///
+    /// The result holds no secret that admits a host. A machine that boots it installs itself on an
+    /// empty disk, and waits for `novacron host claim`.
+    #[command(after_help = "Examples:
+  novacron host image novacron-host.img shops.img
+  novacron host image novacron-host.img shops.img --proxy http://proxy.example.org:3128 --overwrite
+  novacron host image network/boot.ipxe /srv/www/novacron/boot.ipxe
+  novacron host image novacron-host.img first.img --new-cluster --ssh-key ~/.ssh/id_ed25519.pub")]
+    Image(image::ImageArgs),
+    /// List the machines that wait to be claimed
+    Unclaimed,
+    /// Admit a machine by the claim code on its screen, or by its TPM
+    #[command(after_help = "Examples:
+  novacron host claim 7c1e-09b4-d2a8-53f0 --name shop-12-a --site shop-12
+  novacron host claim 7c1e-09b4-d2a8-53f0 --replace shop-12-a
+  novacron host claim --tpm-key $HASH --name shop-13-a --site shop-13")]
+    Claim(claim::ClaimArgs),
+    /// List the pending operating system updates of all hosts, or of one in detail
+    Updates {
+        /// Name or ID of the host
+        host: Option<String>,
     },
     /// Stop placing new VMs on a host; existing VMs keep running
     Cordon {
@@ -212,6 +238,10 @@ pub(crate) enum HostCommand {
 }
 
 pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
+    // The image for a new cluster is made before there is a context.
+    if let HostCommand::Image(args) = &command {
+        return image::run(invocation, args);
+    }
     let client = invocation.client()?;
     let path = |host: &str, suffix: &str| -> CliResult<String> {
         Ok(format!("/hosts/{}/{suffix}", resolve::find::<HostView>(client, host)?.view.meta.id))
@@ -243,6 +273,13 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> CliResult {
             })?;
             report(moved, &format!("in site {site}"))?;
             site_move::note_unprotected(invocation, former, site.as_str())
+        }
+        HostCommand::Image(_) => unreachable!("handled above"),
+        HostCommand::Unclaimed => claim::list(invocation),
+        HostCommand::Claim(args) => claim::run(invocation, args),
+        HostCommand::Updates { host: None } => resource::list(invocation, "", updates::summaries),
+        HostCommand::Updates { host: Some(host) } => {
+            updates::show(invocation, &path(&host, "updates")?)
         }
         HostCommand::Replace(args) => replace::run(invocation, &args),
         HostCommand::Revoke { host } => {
@@ -423,6 +460,10 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     }
     if host.can_encrypt {
         fields.push("encryption", Cell::new("available"));
+    }
+    if let Some(system) = &host.system {
+        fields.push("system", Cell::new(format!("{}, Linux {}", system.release, system.kernel)));
+        fields.push("updates", updates::pending(system));
     }
     if host.has_sealed_keys {
         fields.push("keys", Cell::new("sealed to the TPM"));

@@ -34,6 +34,7 @@ use crate::telemetry::Telemetry;
 use crate::telemetry::export::{Exporter, RequestCounts};
 use crate::telemetry::query::QueryService;
 use crate::telemetry::spans::SpanForwarder;
+use crate::waiting::WaitingMachines;
 
 /// Dependencies of the API, supplied by the member at startup.
 #[derive(Debug, Clone)]
@@ -57,6 +58,7 @@ pub struct ApiContext {
     pub requests: Arc<RequestCounts>,
     pub authority: AuthorityStore,
     pub site_queues: SiteQueues,
+    pub waiting: WaitingMachines,
     /// This member's endpoint, if failure drills are enabled.
     pub drill_endpoint: Option<Endpoint>,
 }

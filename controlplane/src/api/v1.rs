@@ -4,6 +4,7 @@ mod about;
 mod backup;
 mod blob;
 mod blueprint;
+mod claim;
 mod cluster;
 mod event;
 mod federation;
@@ -54,6 +55,7 @@ pub(super) fn routes() -> RouteTable {
         site_credential::group(),
         token::group(),
         member::group(),
+        claim::group(),
         host::group(),
         scheduling::policy::host_groups(),
         scheduling::policy::policies(),

@@ -209,7 +209,7 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
     let welcome = match novacron_transport::join::join_any(token, &join).await? {
         JoinResponse::Member(welcome) => welcome,
         JoinResponse::Rejected(rejection) => return Err(rejection.into()),
-        JoinResponse::Host(_) | JoinResponse::Peer { .. } => {
+        JoinResponse::Host(_) | JoinResponse::Peer { .. } | JoinResponse::Claim(_) => {
             return Err(unexpected("the cluster sent a join response that is not for a member"));
         }
     };

@@ -73,6 +73,7 @@ use crate::telemetry::query::QueryService;
 use crate::telemetry::spans::SpanForwarder;
 use crate::threads;
 use crate::tls::{self, CertificateError};
+use crate::waiting::WaitingMachines;
 
 /// Minimum interval between Raft snapshots, so that a burst of writes does not cause constant
 /// snapshotting. The value is hand-tuned.
@@ -182,7 +183,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     tokio::spawn(keyring.clone().run());
     let audit = start_audit(&config, &cluster, &peers, clock)?;
     let auditor = Auditor::new(cluster.clone(), clock);
+    let waiting = WaitingMachines::default();
     let admission = Admission {
+        waiting: waiting.clone(),
         cluster: cluster.clone(),
         authority: authority.clone(),
         certificate_ttl: config.certificate_ttl(),
@@ -377,6 +380,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     exporter.sample_member(telemetry.clone(), Arc::clone(&requests), reaches_cluster);
     let context = ApiContext {
         site_queues,
+        waiting,
         tasks: tasks.clone(),
         federation: federation.clone(),
         drill_endpoint,

@@ -1,5 +1,7 @@
 //! Admits hosts, members and peer clusters that present a token, and renews node certificates.
 
+mod claim;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -26,6 +28,7 @@ use uuid::Uuid;
 use crate::cluster::audit::Auditor;
 use crate::cluster::{ClusterError, ClusterHandle, Consistency};
 use crate::pki::AuthorityStore;
+use crate::waiting::WaitingMachines;
 
 /// Validates join requests and signs certificates with the cluster CA.
 #[derive(Debug, Clone)]
@@ -37,6 +40,7 @@ pub struct Admission {
     pub grace: Millis,
     pub auditor: Auditor,
     pub clock: Clock,
+    pub waiting: WaitingMachines,
 }
 
 impl Admission {
@@ -54,6 +58,10 @@ impl Admission {
                 let action = format!("peering with cluster {}", peer.cluster);
                 (action, Box::pin(self.admit_peer(peer, from.to_string())).await)
             }
+            AdmissionRequest::Claim(claim) => (
+                "request to be claimed".to_owned(),
+                Box::pin(self.admit_claimed(claim, from)).await,
+            ),
         };
         let response = match result {
             Ok(response) => response,
@@ -128,14 +136,26 @@ impl Admission {
             member: request.member.clone(),
         };
         self.check(&redemption).await?;
-        let command = ClusterCommand::Redeem(redemption).into();
+        self.redeem(redemption, &request.csr, from).await
+    }
+
+    /// Commits a checked `redemption`, and signs the node's `csr`.
+    async fn redeem(
+        &self,
+        redemption: Redemption,
+        csr: &[u8],
+        from: String,
+    ) -> Result<JoinResponse, JoinRejection> {
+        let invalid = |error: AuthorityError| JoinRejection::BadRequest(error.to_string());
+        let (request, key) = (&redemption, redemption.key);
+        let command = ClusterCommand::Redeem(redemption.clone()).into();
         let envelope = self.audited(from, format!("join {}", request.name), command);
         let written = self.cluster.propose(envelope).await.map_err(|error| match error {
             ClusterError::Unavailable { reason, .. } => JoinRejection::Unavailable(reason),
             other => JoinRejection::Unavailable(other.to_string()),
         })?;
         let outcome = written.applied.map_err(|rejection| join_rejection(rejection, request))?;
-        let (authority, csr, ttl) = (self.authority.current(), &request.csr, self.certificate_ttl);
+        let (authority, ttl) = (self.authority.current(), self.certificate_ttl);
         let (cluster, trust) = (authority.cluster(), authority.trust().clone());
         let mut members = addresses(&self.cluster.state());
         match (outcome, &request.member) {
@@ -295,7 +315,7 @@ pub fn addresses(state: &State) -> Vec<MemberAddress> {
 
 /// Converts the state machine's rejection to an error for the joining node. If a host's name is
 /// taken, adds a hint on how to rejoin.
-fn join_rejection(rejection: Rejection, request: &JoinRequest) -> JoinRejection {
+fn join_rejection(rejection: Rejection, request: &Redemption) -> JoinRejection {
     if rejection.code == RejectionCode::NameTaken && request.role == JoinRole::Host {
         return JoinRejection::Rejected(format!(
             "{rejection}, or rejoin the existing host: novacron token create --role host \

@@ -495,6 +495,9 @@ impl SessionServer {
             (CallRequest::SiteQueue { site }, Peer::Member(_)) => CallResponse::SiteQueue(
                 self.site_queues.describe(clock::since_boot(), &self.cluster.state(), &site),
             ),
+            (CallRequest::WaitingMachines, Peer::Member(_)) => {
+                CallResponse::WaitingMachines(self.admission.waiting.list())
+            }
             (CallRequest::StateDigests, Peer::Member(_)) => {
                 CallResponse::StateDigests(self.raft.metrics().digests.list())
             }

@@ -21,6 +21,8 @@ use crate::peers::PeerSessions;
 use crate::telemetry::export::RequestCounts;
 
 const TICK: Duration = Duration::from_millis(500);
+/// A system update takes hours, often on metered uplinks.
+const SYSTEM_TICK: Duration = Duration::from_secs(3);
 /// Timeout for one node's report. Shorter than any upgrade's timeout, so that a dead node does not
 /// delay the requests that keep the others from rolling back.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +50,8 @@ impl LeaderTask for UpgradeService {
     async fn lead(&self, runs: &TaskRuns) {
         let mut controller = UpgradeController::default();
         loop {
-            tokio::time::sleep(TICK).await;
+            let is_system = self.cluster.state().open_upgrade().is_some_and(|it| it.request.system);
+            tokio::time::sleep(if is_system { SYSTEM_TICK } else { TICK }).await;
             runs.record(self.step(&mut controller).await);
         }
     }

@@ -3,6 +3,7 @@
 mod access;
 mod backup;
 mod blueprints;
+mod claims;
 mod conformance;
 mod dashboard;
 mod federation;

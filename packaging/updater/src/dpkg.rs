@@ -55,14 +55,30 @@ impl Dpkg {
             }
             std::thread::sleep(Duration::from_secs(1));
         }
+        self.sync()
+    }
+
+    /// Makes the installed packages durable.
+    pub(crate) fn sync(&self) -> anyhow::Result<()> {
         // Syncing all file systems would hang on an unreachable storage pool.
-        let dirs = ["/usr", "/etc", "/var/lib/dpkg"].map(|dir| self.path(dir));
+        let dirs = ["/usr", "/etc", "/var/lib/dpkg", "/boot"].map(|dir| self.path(dir));
+        let dirs = dirs.iter().filter(|dir| dir.exists());
         run(Command::new("sync").arg("--file-system").args(dirs)).map(drop)
+    }
+
+    /// Whether this is the running system, and not one in a subdirectory.
+    pub(crate) fn is_running(&self) -> bool {
+        self.root == Path::new("/")
+    }
+
+    pub(crate) fn boot_id(&self) -> anyhow::Result<String> {
+        let path = self.path("/proc/sys/kernel/random/boot_id");
+        fs::read_to_string(path).context("cannot read the boot id")
     }
 
     /// Runs `systemctl`. Fails for a system in a subdirectory, whose services do not run.
     pub(crate) fn systemctl(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        ensure!(self.root == Path::new("/"), "{} is not running", self.root.display());
+        ensure!(self.is_running(), "{} is not running", self.root.display());
         run(Command::new("systemctl").args(arguments))
     }
 
@@ -107,15 +123,19 @@ impl Dpkg {
         command
     }
 
-    fn root_option(&self) -> String {
+    pub(crate) fn root_option(&self) -> String {
         format!("--root={}", self.root.display())
     }
 }
 
 /// Runs a command and returns its output. Fails with the end of its error output.
 pub(crate) fn run(command: &mut Command) -> anyhow::Result<String> {
+    run_within(command, TIMEOUT)
+}
+
+pub(crate) fn run_within(command: &mut Command, timeout: Duration) -> anyhow::Result<String> {
     command.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C");
-    let output = novacron_process::run(command, &[], TIMEOUT)?;
+    let output = novacron_process::run(command, &[], timeout)?;
     let status = output.status;
     novacron_process::stdout(output).map_err(|cause| anyhow!("{cause} ({status})"))
 }

@@ -2,9 +2,11 @@
 //!
 //! It is separate from the daemons, and no upgrade replaces it, so a broken release cannot break
 //! its own rollback. Its callers can install only signed, newer packages, undo the latest
-//! installation, and reboot the machine.
+//! installation, install the updates from the machine's own apt sources, and reboot the machine.
 
+mod apt;
 mod dpkg;
+mod system;
 mod update;
 
 use std::fs;
@@ -18,14 +20,14 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser;
 use novacron_protocol::wire::upgrade::{
-    PACKAGE_BYTES_MAX, UPDATER_SOCKET, UpdateStatus, UpdaterRequest, UpgradeComponent,
+    NodeAction, PACKAGE_BYTES_MAX, UPDATER_SOCKET, UpdateStatus, UpdaterRequest, UpgradeComponent,
 };
 use sd_notify::NotifyState;
 
 use crate::dpkg::Dpkg;
-use crate::update::PackageUpdater;
+use crate::system::SystemUpdater;
+use crate::update::{PackageUpdater, TICK};
 
-const TICK: Duration = Duration::from_millis(250);
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,11 +44,13 @@ fn main() -> anyhow::Result<()> {
     let dpkg = Dpkg::new(std::path::absolute(novacron_manual::parse::<Arguments>().root)?);
     let agent = PackageUpdater::open(&dpkg, UpgradeComponent::Agent)?;
     let member = PackageUpdater::open(&dpkg, UpgradeComponent::ControlPlane)?;
+    let system = SystemUpdater::open(&dpkg)?;
     let socket = dpkg.path(UPDATER_SOCKET);
     let listener = listen(&socket).with_context(|| format!("cannot bind {}", socket.display()))?;
     sd_notify::notify(&[NotifyState::Ready]).context("cannot notify systemd")?;
-    let (agent, member) = (&agent, &member);
+    let (agent, member, system) = (&agent, &member, &system);
     thread::scope(|scope| {
+        scope.spawn(|| system.run());
         // One thread runs dpkg for both packages, because dpkg locks its database.
         scope.spawn(|| {
             loop {
@@ -57,7 +61,8 @@ fn main() -> anyhow::Result<()> {
         });
         for stream in listener.incoming().flatten() {
             scope.spawn(move || {
-                let response = serve(&stream, agent, member).map_err(|error| format!("{error:#}"));
+                let response =
+                    serve(&stream, agent, member, system).map_err(|error| format!("{error:#}"));
                 // The caller repeats its request if the response is lost.
                 let _ = (&stream).write_all(&serde_json::to_vec(&response).unwrap_or_default());
             });
@@ -80,6 +85,7 @@ fn serve(
     stream: &UnixStream,
     agent: &PackageUpdater<'_>,
     member: &PackageUpdater<'_>,
+    system: &SystemUpdater<'_>,
 ) -> anyhow::Result<UpdateStatus> {
     stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;
     let (mut reader, mut line, mut package) = (BufReader::new(stream), String::new(), Vec::new());
@@ -87,6 +93,12 @@ fn serve(
     let UpdaterRequest { component, request } =
         serde_json::from_str(&line).context("novacron-updater cannot read the request")?;
     reader.take(PACKAGE_BYTES_MAX).read_to_end(&mut package)?;
+    if system.takes(&request) {
+        return system.handle(&request);
+    }
+    if matches!(request.action, NodeAction::Stage { .. } | NodeAction::Reboot) {
+        system.ensure_idle()?;
+    }
     match component {
         UpgradeComponent::Agent => agent.handle(&request, &package),
         UpgradeComponent::ControlPlane => member.handle(&request, &package),

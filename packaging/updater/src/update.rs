@@ -13,6 +13,7 @@ use novacron_protocol::wire::upgrade::{
     UpgradeComponent,
 };
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::dpkg::Dpkg;
@@ -24,7 +25,26 @@ const PREVIOUS: &str = "previous.deb";
 /// An unconfirmed package is rolled back once systemd has restarted its daemon this often.
 const CRASHES_MAX: u32 = 2;
 /// Delay before a failed rollback is tried again.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Interval at which the updaters look for work.
+pub(crate) const TICK: Duration = Duration::from_millis(250);
+
+/// Loads the record in the state directory `name`, or the default. Also returns the record's path.
+pub(crate) fn open_record<T: DeserializeOwned + Default>(
+    dpkg: &Dpkg,
+    name: &str,
+) -> anyhow::Result<(PathBuf, T)> {
+    let dir = dpkg.path(STATE_DIR).join(name);
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    novacron_atomic_file::sync_parent(&dir)?;
+    let path = dir.join(RECORD);
+    let record = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    };
+    let record = record.with_context(|| format!("cannot read {}", path.display()))?;
+    Ok((path, record))
+}
 
 /// The persistent state of the latest update.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -62,16 +82,8 @@ pub(crate) struct PackageUpdater<'a> {
 impl<'a> PackageUpdater<'a> {
     /// Loads the latest update. An installation that was interrupted is rolled back.
     pub(crate) fn open(dpkg: &'a Dpkg, component: UpgradeComponent) -> anyhow::Result<Self> {
-        let dir = dpkg.path(STATE_DIR).join(component.to_string());
-        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        novacron_atomic_file::sync_parent(&dir)?;
-        let path = dir.join(RECORD);
-        let record = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(UpdateRecord::default()),
-            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
-        };
-        let record = record.with_context(|| format!("cannot read {}", path.display()))?;
-        let now = Instant::now();
+        let (path, record) = open_record::<UpdateRecord>(dpkg, &component.to_string())?;
+        let (dir, now) = (path.with_file_name(""), Instant::now());
         let state =
             Mutex::new(UpdateState { record: record.clone(), contacted_at: now, retry_at: now });
         let this = Self { dpkg, component, dir, state, files: Mutex::new(()) };
@@ -80,7 +92,7 @@ impl<'a> PackageUpdater<'a> {
             Phase::Installing => {
                 this.enter(&mut state, Phase::RollingBack, "the installation was interrupted")?;
             }
-            Phase::Rebooting if record.boot_id != this.boot_id()? => {
+            Phase::Rebooting if record.boot_id != dpkg.boot_id()? => {
                 this.enter(&mut state, Phase::Rebooted, "")?;
             }
             _ => {}
@@ -118,7 +130,7 @@ impl<'a> PackageUpdater<'a> {
             ) => self.enter(state, Phase::RollingBack, "")?,
             (NodeAction::Reboot, None) => {
                 state.ensure_idle()?;
-                let (upgrade, boot_id) = (Some(request.upgrade), self.boot_id()?);
+                let (upgrade, boot_id) = (Some(request.upgrade), self.dpkg.boot_id()?);
                 let status = UpdateStatus { phase: Phase::Rebooting, reason: String::new() };
                 self.save(state, UpdateRecord { upgrade, status, boot_id, ..Default::default() })?;
                 self.dpkg.systemctl(&["--no-block", "reboot"])?;
@@ -241,11 +253,6 @@ impl<'a> PackageUpdater<'a> {
         eprintln!("{}: {:?} {}", self.component, record.status.phase, record.status.reason);
         state.record = record;
         Ok(())
-    }
-
-    fn boot_id(&self) -> anyhow::Result<String> {
-        let path = self.dpkg.path("/proc/sys/kernel/random/boot_id");
-        fs::read_to_string(path).context("cannot read the boot id")
     }
 }
 

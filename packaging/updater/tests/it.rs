@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use novacron_protocol::host::system::SystemReport;
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::wire::upgrade::{
     NodeAction, NodeRequest, UpdatePhase, UpdateStatus, UpdaterRequest, UpgradeComponent,
@@ -152,6 +153,82 @@ fn poll<T>(mut probe: impl FnMut() -> Option<T>) -> T {
         assert!(Instant::now() < deadline, "timed out");
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// Lets apt find `tool` 2 from a security archive, which needs a new package, and version 9 of the agent.
+const ARCHIVE: &str = r#"
+    mkdir -p root/etc/apt/{apt.conf.d,preferences.d} root/var/{lib/apt/lists,cache/apt/archives}/partial root/var/log/apt
+    mkdir -p root/proc/sys/kernel/random archive
+    echo first >root/proc/sys/kernel/random/boot_id
+    build() {
+        rm -rf deb; mkdir -p deb/{DEBIAN,usr/bin}; echo "$2" >"deb/usr/bin/$1"
+        printf '%s\n' "Package: $1" "Version: $2" 'Architecture: all' 'Maintainer: NovaCron' 'Description: test' ${3:+"$3"} >deb/DEBIAN/control
+        dpkg-deb -Znone --build deb "archive/$1-$2.deb"
+        { cat deb/DEBIAN/control; echo "Filename: ./$1-$2.deb"; echo "Size: $(stat -c %s "archive/$1-$2.deb")"
+          echo "SHA256: $(sha256sum <"archive/$1-$2.deb" | cut -c-64)"; echo; } >>archive/Packages
+    }
+    build tool 1; build tool 2 'Depends: library'; build library 1; build novacron-agent 9
+    printf 'Label: Test-Security\nSuite: stable-security\nDate: %s\nSHA256:\n %s %s Packages\n' "$(date -Ru)" \
+        "$(sha256sum <archive/Packages | cut -c-64)" "$(stat -c %s archive/Packages)" >archive/Release
+    dpkg --root=$PWD/root --install archive/tool-1.deb
+    echo "deb [trusted=yes] copy:$PWD/archive ./" >root/etc/apt/sources.list
+    chmod -R a+rX .
+"#;
+
+#[test]
+fn system_update_installs_all_but_novacron_and_needs_a_reboot_and_a_confirmation() {
+    let mut machine = Machine::start();
+    machine.shell(ARCHIVE);
+    machine.until(NodeAction::StageSystem, UpdatePhase::Staged);
+    assert_eq!(machine.read("usr/bin/tool"), "1");
+    let report = poll(|| {
+        let text = fs::read(machine.path("run/novacron-updater/system.json")).ok()?;
+        serde_json::from_slice::<SystemReport>(&text).ok().filter(|it| it.summary.updates > 0)
+    });
+    let [update] = &report.packages[..] else { panic!("{report:?}") };
+    assert_eq!(
+        (update.name.as_str(), update.available.as_str(), update.is_security),
+        ("tool", "2", true)
+    );
+
+    // The daily refresh changes nothing for an update that has begun.
+    machine.shell("rm root/var/lib/apt/lists/*Packages*");
+    let install = NodeAction::UpdateSystem { timeout_s: 600 };
+    machine.until(install.clone(), UpdatePhase::Rebooting);
+    assert_eq!(["tool", "library"].map(|it| machine.read(&format!("usr/bin/{it}"))), ["2", "1"]);
+    assert_eq!(machine.version(), "1.0.0");
+    machine.restart();
+    assert_eq!(machine.call(NodeAction::Confirm, &[]).unwrap().phase, UpdatePhase::Rebooting);
+    let busy = machine.stage(machine.package("1.1.0", "trusted", "")).unwrap_err();
+    assert!(busy.contains("system update is still in progress"), "{busy}");
+
+    machine.upgrade = 0;
+    machine.shell("echo second >root/proc/sys/kernel/random/boot_id");
+    machine.restart();
+    machine.until(install, UpdatePhase::Unconfirmed);
+    let kept = machine.until(NodeAction::RollBack, UpdatePhase::Confirmed);
+    assert!(kept.reason.contains("keeps the update"), "{kept:?}");
+    machine.upgrade = 7;
+    machine.until(NodeAction::StageSystem, UpdatePhase::UpToDate);
+    machine.shell("rm -r archive");
+    machine.upgrade = 8;
+    let refused = machine.until(NodeAction::StageSystem, UpdatePhase::Refused);
+    assert!(refused.reason.contains("cannot download"), "{refused:?}");
+}
+
+#[test]
+fn interrupted_system_update_is_repaired_and_waits_for_the_leader() {
+    let mut machine = Machine::start();
+    machine.shell(ARCHIVE);
+    machine.until(NodeAction::StageSystem, UpdatePhase::Staged);
+    machine.stop();
+    machine.shell(
+        "dpkg --root=$PWD/root --unpack archive/tool-2.deb
+         sed -i s/Staged/Installing/ root/var/lib/novacron/updater/system/update.json",
+    );
+    machine.restart();
+    machine.until(NodeAction::Report, UpdatePhase::Staged);
+    assert_eq!(machine.read("var/lib/dpkg/status").matches("install ok installed").count(), 3);
 }
 
 #[test]

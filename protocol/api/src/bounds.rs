@@ -5,6 +5,7 @@ use novacron_protocol::{ByteCount, Millis, limits};
 
 use crate::backup::RestoreDestination;
 use crate::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs};
+use crate::claim::ClaimHost;
 use crate::cluster::recovery::SetRecoveryKey;
 use crate::drain::DrainHost;
 use crate::federation::peer::CreatePeerToken;
@@ -29,6 +30,7 @@ novacron_protocol::bounds! {
     DisarmHa { reason: line(1, limits::TEXT_LEN_MAX) };
     AutopilotSettings { remove_dead_after_ms: between(DEAD_AFTER_MIN, DEAD_AFTER_MAX) };
     CreateToken { ttl_ms: between(TOKEN_TTL_MIN, TOKEN_TTL_MAX), uses: between(1, TOKEN_USES_MAX) };
+    ClaimHost { ttl_ms: between(TOKEN_TTL_MIN, TOKEN_TTL_MAX) };
     CreatePeerToken { ttl_ms: between(TOKEN_TTL_MIN, TOKEN_TTL_MAX) };
     CreateApiToken { ttl_ms: between(1_000, TEN_YEARS_MS) };
     UserSpec { groups: between(0, limits::USER_GROUPS_MAX) };

@@ -219,6 +219,9 @@ pub struct HostView {
     /// Whether the host's keys are sealed to a TPM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_sealed_keys: bool,
+    /// The operating system and its pending updates. Absent if the host has no `novacron-updater`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system: Option<novacron_protocol::host::system::SystemSummary>,
     /// Number of VMs placed on the host.
     pub vms: u32,
 }

@@ -12,6 +12,7 @@ pub mod backup;
 pub mod blob;
 pub mod blueprint;
 pub mod bounds;
+pub mod claim;
 pub mod cluster;
 pub mod drain;
 pub mod dwcp;

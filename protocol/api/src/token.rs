@@ -1,5 +1,6 @@
 //! Join tokens.
 
+use novacron_protocol::wire::claim::HostClaim;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{HostId, Labels, MemberId, Millis, Name, TokenId, UtcTime};
 use serde::{Deserialize, Serialize};
@@ -99,6 +100,9 @@ pub struct TokenView {
     /// The only projects whose VMs those hosts may run or replicate; empty for all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub projects: Vec<Name>,
+    /// Set if the token has no secret, and admits only this machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<HostClaim>,
     /// Whether the token can still be used.
     pub valid: bool,
 }

@@ -1,9 +1,12 @@
-//! Rolling upgrades of members and hosts, and rolling reboots of hosts.
+//! Rolling upgrades of members and hosts, and rolling reboots and system updates of hosts.
+
+use std::collections::BTreeSet;
+use std::ops::Not;
 
 use serde::{Deserialize, Serialize};
 
 use crate::wire::hello::Peer;
-use crate::{HostId, ImageId, Labels, MemberId, Name, ObjectId, UtcTime};
+use crate::{HostId, ImageId, Labels, MemberId, Name, ObjectId, UtcTime, VmId};
 
 /// Packages are uploaded as images whose names start with this. They are deleted with the upgrade.
 pub const PACKAGE_IMAGE_PREFIX: &str = "upgrade-package-";
@@ -16,9 +19,16 @@ pub struct UpgradeRequest {
     pub packages: Vec<UpgradePackage>,
     /// Drain and reboot the hosts one at a time, instead of installing packages.
     pub reboot: bool,
+    /// Update the hosts' operating systems and reboot them, one host per site at a time, instead of installing
+    /// packages. `waves` are then shares of the sites.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub system: bool,
+    /// Reboot a host even if VMs cannot leave it. They shut down with it, and start again.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub stop_vms: bool,
     /// Wait until an operator has replaced all members with new ones, instead of upgrading them.
     pub replace_members: bool,
-    /// Include only the hosts that have all these labels.
+    /// Include only the hosts that have all these labels, or whose site has them.
     pub selector: Labels,
     /// The cumulative share of the hosts in each wave, in percent. The last value is 100.
     pub waves: Vec<u8>,
@@ -37,6 +47,8 @@ impl Default for UpgradeRequest {
         Self {
             packages: Vec::new(),
             reboot: false,
+            system: false,
+            stop_vms: false,
             replace_members: false,
             selector: Labels::default(),
             waves: vec![5, 25, 50, 100],
@@ -45,6 +57,12 @@ impl Default for UpgradeRequest {
             failures_max: 0,
             skip_backup: false,
         }
+    }
+}
+
+impl UpgradeRequest {
+    pub fn reboots_hosts(&self) -> bool {
+        self.reboot || self.system
     }
 }
 
@@ -64,7 +82,7 @@ pub struct UpgradePackage {
 pub struct Upgrade {
     pub id: ObjectId,
     pub request: UpgradeRequest,
-    /// The version to install; `null` for a reboot.
+    /// The version to install; `null` for a reboot or a system update.
     pub version: Option<String>,
     pub started_at: UtcTime,
     pub phase: UpgradePhase,
@@ -96,7 +114,7 @@ pub enum UpgradePhase {
     ReplacingMembers,
     /// The wave's baseline is measured. A paused upgrade waits here.
     Preparing,
-    /// The VMs leave the host that is about to reboot.
+    /// The VMs leave the hosts that are about to reboot.
     Draining,
     /// The wave's nodes install their package or reboot, and must pass the health gate.
     Installing,
@@ -106,7 +124,7 @@ pub enum UpgradePhase {
     AwaitingFinalize,
     RollingBack,
     RolledBack,
-    /// The upgrade ended before it installed anything, or a rolling reboot ended early.
+    /// The upgrade ended before it installed anything, or a rolling reboot or system update ended early.
     Stopped,
     /// The upgrade was finalized, or all hosts have rebooted.
     Done,
@@ -127,6 +145,15 @@ pub struct UpgradeNode {
     pub state: UpgradeNodeState,
     /// Why the node was skipped or failed.
     pub reason: Option<String>,
+    /// Whether the host also runs a member, and so has its system updated alone.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub has_member: bool,
+    /// Whether the host had KVM before its system update.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub has_kvm: bool,
+    /// The VMs that must run again after the host's system update. Empty at other times.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub running_vms: Vec<VmId>,
 }
 
 /// Identifies a member or a host.
@@ -154,6 +181,10 @@ pub enum UpgradeNodeState {
     RolledBack,
     /// The node did not confirm its rollback, so its version is unknown.
     RollbackFailed,
+    /// The host's VMs are leaving before its reboot.
+    Draining,
+    /// The host's operating system needed no update.
+    UpToDate,
 }
 
 /// The error rate and latency of a group of nodes.
@@ -183,17 +214,37 @@ impl Upgrade {
     pub fn wave_count(&self) -> u32 {
         self.nodes.last().map_or(0, |node| node.wave + 1)
     }
+
+    /// The pending nodes of the current wave that go next. In a system update, that is one host of each site.
+    pub fn next_nodes(&self) -> Vec<&UpgradeNode> {
+        let mut pending = self.wave_nodes().filter(|node| node.state == UpgradeNodeState::Pending);
+        if !self.request.system {
+            return pending.collect();
+        }
+        let (Some(first), mut sites) = (pending.next(), BTreeSet::new()) else { return Vec::new() };
+        let hosts = std::iter::once(first).chain(pending);
+        let hosts =
+            Vec::from_iter(hosts.filter(|node| !node.has_member && sites.insert(&node.site)));
+        // A site that lacks a host may need the members as its witness.
+        if hosts.is_empty() { vec![first] } else { hosts }
+    }
+
+    /// Whether a rollback concerns `node`. A system update that was confirmed stays.
+    pub fn needs_rollback(&self, node: &UpgradeNode) -> bool {
+        use UpgradeNodeState::{Done, Failed, Installing};
+        matches!(node.state, Installing | Failed) || (node.state == Done && !self.request.system)
+    }
+
+    /// Whether `node` went wrong by itself.
+    pub fn has_failed(&self, node: &UpgradeNode) -> bool {
+        node.state == UpgradeNodeState::Failed
+            || (node.state == UpgradeNodeState::RolledBack && self.request.system)
+    }
 }
 
 impl UpgradeNode {
     pub fn is_member(&self) -> bool {
         matches!(self.id, UpgradeNodeId::Member(_))
-    }
-
-    /// Whether the node may run the new version.
-    pub fn needs_rollback(&self) -> bool {
-        use UpgradeNodeState::{Done, Failed, Installing};
-        matches!(self.state, Installing | Done | Failed)
     }
 }
 

@@ -147,6 +147,10 @@ pub(super) fn check_inventory(inventory: &HostInventory) -> Result<(), FromAgent
     check_text(&inventory.agent_version)?;
     check_text(&inventory.hypervisor)?;
     check_text(&inventory.cpu.architecture)?;
+    if let Some(system) = &inventory.system {
+        check_text(&system.release)?;
+        check_text(&system.kernel)?;
+    }
     check_count("volumes", inventory.volumes.len(), VOLUMES_PER_HOST_MAX)?;
     if !inventory.trash.is_empty() {
         check_count(

@@ -237,6 +237,10 @@ pub enum CallRequest {
     ShareReplica { vm: VmId, attempt: u32 },
     /// Asks an agent for entries of its host's systemd journal.
     Journal(Box<super::journal::JournalQuery>),
+    /// Asks an agent for the pending updates of its host's operating system.
+    SystemUpdates,
+    /// Asks a member for the machines that wait to be claimed. Only members may ask.
+    WaitingMachines,
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -341,6 +345,10 @@ pub enum CallResponse {
     ReplicaPorts(Vec<u16>),
     /// The response to [`CallRequest::Journal`].
     Journal(Box<super::journal::JournalPage>),
+    /// The response to [`CallRequest::SystemUpdates`].
+    SystemUpdates(Box<crate::host::system::SystemReport>),
+    /// The response to [`CallRequest::WaitingMachines`].
+    WaitingMachines(Vec<super::claim::WaitingMachine>),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::federation::peer::{PeerContact, PeeringRequest};
 use crate::identity::pki::TrustBundle;
 use crate::identity::secret::Secret;
+use crate::wire::claim::ClaimRequest;
 use crate::wire::join_token::JoinRole;
 use crate::{ClusterId, DialAddress, HostId, MemberId, Name, TokenId};
 
@@ -17,6 +18,7 @@ pub enum AdmissionRequest {
     Reenrol(ReenrolRequest),
     /// Another cluster asks to become a peer.
     Peer(PeeringRequest),
+    Claim(ClaimRequest),
 }
 
 /// A host's request to replace a certificate that has expired or whose CA is retired.
@@ -62,6 +64,20 @@ pub enum JoinResponse {
     Peer {
         cluster: ClusterId,
         contact: PeerContact,
+    },
+    Claim(ClaimResponse),
+}
+
+/// The response to a [`ClaimRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum ClaimResponse {
+    /// There is no usable claim. The machine learns no more than that.
+    Unclaimed,
+    /// A secret that only the machine's TPM can decrypt, in the file format of `tpm2_makecredential`.
+    TpmChallenge(Vec<u8>),
+    Claimed {
+        name: Name,
+        welcome: HostWelcome,
     },
 }
 

@@ -166,6 +166,13 @@ pub enum NodeAction {
     RollBack,
     /// Reboots the machine, once per upgrade.
     Reboot,
+    /// Downloads the updates of the operating system.
+    StageSystem,
+    /// Installs those updates and reboots. Until [`Self::Confirm`], a host that can do so returns to its
+    /// previous system if this request is not repeated within `timeout_s` seconds.
+    UpdateSystem {
+        timeout_s: u32,
+    },
 }
 
 /// A request of a daemon to the updater on its machine.
@@ -181,7 +188,7 @@ pub enum UpdatePhase {
     #[default]
     NotStarted,
     Staged,
-    /// The package failed verification.
+    /// The package failed verification, or apt failed.
     Refused,
     Installing,
     /// The package is installed, and is rolled back unless the leader confirms it.
@@ -191,6 +198,9 @@ pub enum UpdatePhase {
     RolledBack,
     Rebooting,
     Rebooted,
+    Downloading,
+    /// The operating system needs neither an update nor a reboot.
+    UpToDate,
 }
 
 /// The updater's response.

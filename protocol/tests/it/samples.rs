@@ -47,6 +47,7 @@ use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, Reconnect
 use novacron_protocol::wire::call::{
     CallRejection, CallRequest, CallResponse, DestinationStatus, HostState, ProposalResult,
 };
+use novacron_protocol::wire::claim::{ClaimRequest, MachineFacts, TpmEvidence};
 use novacron_protocol::wire::desired::DesiredSet;
 use novacron_protocol::wire::fault::{NodeFault, PacketFault};
 use novacron_protocol::wire::federation::{
@@ -56,8 +57,8 @@ use novacron_protocol::wire::hello::{
     CertificateUpdate, Hello, HelloRejection, HelloResponse, Peer,
 };
 use novacron_protocol::wire::join::{
-    AdmissionRequest, HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberWelcome,
-    ReenrolRequest,
+    AdmissionRequest, ClaimResponse, HostWelcome, JoinRejection, JoinRequest, JoinResponse,
+    MemberWelcome, ReenrolRequest,
 };
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::member::FromMember;
@@ -164,6 +165,12 @@ samples!(join_request: AdmissionRequest {
             cluster: cluster(),
             contact: contact(),
         }),
+    "claim": AdmissionRequest::Claim(ClaimRequest { csr: _, facts: _, tpm: _ }) =>
+        AdmissionRequest::Claim(ClaimRequest {
+            csr: vec![3, 4],
+            facts: MachineFacts { serial: "S1".to_owned(), cpus: 4, ..MachineFacts::default() },
+            tpm: Some(TpmEvidence { endorsement_key: vec![5, 6], key_name: [7; 34], answer: None }),
+        }),
 });
 
 samples!(join_response: JoinResponse {
@@ -189,6 +196,7 @@ samples!(join_response: JoinResponse {
     "rejected": JoinResponse::Rejected(_) => JoinResponse::Rejected(JoinRejection::Expired),
     "peer": JoinResponse::Peer { cluster: _, contact: _ } =>
         JoinResponse::Peer { cluster: cluster(), contact: contact() },
+    "claim": JoinResponse::Claim(_) => JoinResponse::Claim(ClaimResponse::TpmChallenge(vec![1, 2])),
 });
 
 fn contact() -> PeerContact {
@@ -620,6 +628,8 @@ samples!(request: CallRequest {
         CallRequest::ShareUplink { site: "shop".to_owned(), class: TransferClass::Replica, vm: vm() },
     "site-queue": CallRequest::SiteQueue { .. } => CallRequest::SiteQueue { site: "shop".to_owned() },
     "drives": CallRequest::Drives => CallRequest::Drives,
+    "system-updates": CallRequest::SystemUpdates => CallRequest::SystemUpdates,
+    "waiting-machines": CallRequest::WaitingMachines => CallRequest::WaitingMachines,
     "journal": CallRequest::Journal(_) => CallRequest::Journal(Box::new(novacron_protocol::wire::journal::JournalQuery {
         unit: Some("ssh".to_owned()),
         priority: 4,
@@ -819,6 +829,8 @@ samples!(response: CallResponse {
     "replica-ports": CallResponse::ReplicaPorts(_) => CallResponse::ReplicaPorts(vec![21_001]),
     "drives": CallResponse::Drives(_) => CallResponse::Drives(Box::default()),
     "journal": CallResponse::Journal(_) => CallResponse::Journal(Box::default()),
+    "system-updates": CallResponse::SystemUpdates(_) => CallResponse::SystemUpdates(Box::default()),
+    "waiting-machines": CallResponse::WaitingMachines(_) => CallResponse::WaitingMachines(Vec::new()),
     "not-connected": CallResponse::NotConnected => CallResponse::NotConnected,
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),

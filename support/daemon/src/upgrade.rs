@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::ObjectId;
+use novacron_protocol::host::system::{SYSTEM_REPORT_FILE, SystemReport};
 use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::wire::upgrade::{
     NodeAction, NodeReport, NodeRequest, UPDATER_SOCKET, UpdatePhase, UpdateStatus, UpdaterRequest,
@@ -19,6 +20,11 @@ use tokio::time::timeout;
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for the updater to verify a package and to save the installed one.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Returns what the updater has last found out about the operating system. The file is in memory, so this does not block.
+pub fn system_report() -> Option<SystemReport> {
+    serde_json::from_slice(&std::fs::read(SYSTEM_REPORT_FILE).ok()?).ok()
+}
 
 /// Answers [`NodeRequest`]s. Clones share their state.
 #[derive(Debug, Clone)]

@@ -131,6 +131,34 @@ impl Host {
         Ok(())
     }
 
+    /// Prepares the agent's subcommand `verb` to run in the background.
+    ///
+    /// # Errors
+    /// If the host's namespaces are gone.
+    pub fn daemon(&self, verb: &str, args: &[&str]) -> Result<Daemon> {
+        let (binary, config) = (self.binary.to_string_lossy(), self.config.to_string_lossy());
+        let mut argv = self.space.entry()?;
+        argv.extend(
+            [&[&binary, verb, "--config", &config], args].concat().into_iter().map(str::to_owned),
+        );
+        Ok(Daemon::new(&self.name(), argv, &self.space.dir().join(format!("{verb}.log"))))
+    }
+
+    /// Starts a TPM at `swtpm:port=2321`, which keeps its state until the directory `tpm` is removed.
+    ///
+    /// # Errors
+    /// If swtpm fails.
+    pub fn start_tpm(&self) -> Result<()> {
+        let dir = self.space.dir().join("tpm");
+        fs::create_dir_all(&dir)?;
+        let script = format!(
+            "swtpm socket --tpm2 --daemon --tpmstate dir={} --server type=tcp,port=2321 --ctrl type=tcp,port=2322 \
+             --flags not-need-init,startup-clear >/dev/null 2>&1",
+            dir.display()
+        );
+        self.space.shell(&script).map(drop)
+    }
+
     /// Returns the findings of `novacron-agent check`, also if it fails.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! End-to-end tests of logins, projects, auditing, secrets and certificates.
 
+mod claims;
 mod cli_login;
 mod host_authority;
 mod keys;

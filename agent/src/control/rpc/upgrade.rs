@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use novacron_daemon::upgrade::system_report;
 use novacron_protocol::storage::image::ImageBoot;
+use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_protocol::wire::upgrade::{NodeReport, NodeRequest};
 
 use super::{LoopQuery, RpcHandler};
@@ -24,6 +26,14 @@ impl RpcHandler {
     async fn check_health(&self) -> Result<(), String> {
         self.call(|hypervisor| hypervisor.domains()).await.map_err(|error| error.to_string())?;
         self.query_loop(LoopQuery::HostState).await.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+pub(super) fn list_system_updates() -> CallResponse {
+    let cause = "cannot list the host's updates: it needs apt and the package novacron-updater";
+    match system_report() {
+        Some(report) => CallResponse::SystemUpdates(Box::new(report)),
+        None => CallResponse::Rejected(CallRejection::Rejected(cause.to_owned())),
     }
 }
 

@@ -154,7 +154,7 @@ pub(crate) fn run(invocation: &Invocation, command: GitCommand) -> CliResult {
         (Some(error), _) if !spec.paused => Err(CliError::new(format!(
             "Git source {name} has failed: {error}"
         ))
-        .hint(format!("it keeps trying; push a correction, or run `novacron git edit {name}`"))),
+        .hint(format!("the source exists and keeps trying; push a correction, or change its options with `novacron git edit {name}`"))),
         (_, Some(commit)) if !spec.paused => invocation
             .output
             .print(&source.value, format!("Git source {name} is at commit {commit:.12}\n")),

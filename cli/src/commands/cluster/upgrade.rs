@@ -1,4 +1,4 @@
-//! `novacron upgrade`: rolling upgrades of members and hosts, and rolling reboots of hosts.
+//! `novacron upgrade`: rolling upgrades of members and hosts, and rolling reboots and system updates of hosts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,8 @@ use novacron_api::operation::OperationView;
 use novacron_archive::ImageInclusion;
 use novacron_client::JsonResponse;
 use novacron_protocol::cluster::upgrade::{
-    PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNodeState, UpgradePackage, UpgradePhase, UpgradeRequest,
+    PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNode, UpgradeNodeState, UpgradePackage, UpgradePhase,
+    UpgradeRequest,
 };
 use novacron_protocol::wire::upgrade::{PackageInfo, RELEASE_KEYS_DIR};
 use novacron_protocol::{ImageId, Labels, Millis, Name};
@@ -60,7 +61,7 @@ pub(crate) enum UpgradeCommand {
     Pause,
     /// Continue a paused upgrade
     Resume,
-    /// Restore the previous version on all upgraded nodes, or stop a rolling reboot
+    /// Restore the previous version on all upgraded nodes, or stop a reboot or a system update
     Rollback {
         /// Return without waiting for the nodes
         #[arg(long)]
@@ -69,21 +70,45 @@ pub(crate) enum UpgradeCommand {
     /// Enable the new version's features and formats; there is no rollback afterwards
     Finalize,
     /// Drain, reboot and verify the hosts, one at a time
-    Reboot {
+    Reboot(RebootArgs),
+    /// Install the operating system's updates on the hosts and reboot them, in waves of sites
+    ///
+    /// One host of each site goes at a time, inside the site's maintenance windows. A host from the
+    /// host image that does not come back healthy returns to its previous system.
+    #[command(after_help = "Examples:
+  novacron host updates
+  novacron upgrade system --dry-run
+  novacron upgrade system --stop-vms --failures-max 5 --detach")]
+    System {
         #[command(flatten)]
-        hosts: HostArgs,
-        /// Stop if a host is not healthy this long after its reboot began
-        #[arg(long, value_name = "DURATION", default_value = "15m")]
-        timeout: Millis,
-        /// Return without waiting for the hosts
-        #[arg(long)]
-        detach: bool,
+        reboot: RebootArgs,
+        /// Set the cumulative percentage of the sites in each wave
+        #[arg(long, value_name = "PERCENT", value_delimiter = ',', default_value = "5,25,50,100")]
+        waves: Vec<u8>,
+        /// List the hosts and their waves, without changing anything
+        #[arg(long, conflicts_with = "detach")]
+        dry_run: bool,
     },
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct RebootArgs {
+    #[command(flatten)]
+    hosts: HostArgs,
+    /// Fail a host that is not healthy this long after its reboot began
+    #[arg(long, value_name = "DURATION", default_value = "15m")]
+    timeout: Millis,
+    /// Shut down the VMs that cannot migrate, as in a site of one host, and start them again
+    #[arg(long)]
+    stop_vms: bool,
+    /// Return without waiting for the hosts
+    #[arg(long)]
+    detach: bool,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct HostArgs {
-    /// Include only the hosts with these labels
+    /// Include only the hosts, or the sites, with these labels
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
     selector: Vec<String>,
     /// Require each wave to be healthy for this long
@@ -124,12 +149,7 @@ pub(crate) fn run(invocation: &Invocation, command: UpgradeCommand) -> CliResult
         if detach { show(invocation, &started) } else { follow(invocation, false) }
     };
     match command {
-        UpgradeCommand::Plan(args) => {
-            let plan = plan(invocation, &args.request()?)?;
-            let nodes = plan.view.upgrade.as_ref().map(node_table);
-            let text = nodes.map(|table| table.render(invocation.output.colour));
-            invocation.output.print(&plan.value, text.unwrap_or_default())
-        }
+        UpgradeCommand::Plan(args) => show_plan(invocation, &args.request()?),
         UpgradeCommand::Start { packages, backup, backup_key_file, no_backup, detach } => {
             let mut request = UpgradeRequest { skip_backup: no_backup, ..packages.request()? };
             refuse_if_open(invocation)?;
@@ -143,8 +163,12 @@ pub(crate) fn run(invocation: &Invocation, command: UpgradeCommand) -> CliResult
             }
             start(&request, detach)
         }
-        UpgradeCommand::Reboot { hosts, timeout, detach } => {
-            start(&UpgradeRequest { reboot: true, ..hosts.request(timeout)? }, detach)
+        UpgradeCommand::Reboot(args) => {
+            start(&UpgradeRequest { reboot: true, ..args.request()? }, args.detach)
+        }
+        UpgradeCommand::System { reboot, waves, dry_run } => {
+            let request = UpgradeRequest { system: true, waves, ..reboot.request()? };
+            if dry_run { show_plan(invocation, &request) } else { start(&request, reboot.detach) }
         }
         UpgradeCommand::Status { wait: true } => follow(invocation, false),
         UpgradeCommand::Status { .. } => show(invocation, &invocation.client()?.get("/upgrade")?),
@@ -170,6 +194,12 @@ impl HostArgs {
             failures_max: self.failures_max,
             ..UpgradeRequest::default()
         })
+    }
+}
+
+impl RebootArgs {
+    fn request(&self) -> CliResult<UpgradeRequest> {
+        Ok(UpgradeRequest { stop_vms: self.stop_vms, ..self.hosts.request(self.timeout)? })
     }
 }
 
@@ -220,6 +250,13 @@ fn plan(invocation: &Invocation, request: &UpgradeRequest) -> CliResult<JsonResp
     Ok(invocation.client()?.post("/upgrade/plan", request)?)
 }
 
+fn show_plan(invocation: &Invocation, request: &UpgradeRequest) -> CliResult {
+    let plan = plan(invocation, request)?;
+    let nodes = plan.view.upgrade.as_ref().map(node_table);
+    let text = nodes.map(|table| table.render(invocation.output.colour));
+    invocation.output.print(&plan.value, text.unwrap_or_default())
+}
+
 /// Fails before the backup and the upload if the cluster would refuse another upgrade.
 fn refuse_if_open(invocation: &Invocation) -> CliResult {
     let current = invocation.client()?.get::<UpgradeView>("/upgrade")?.view.upgrade;
@@ -262,7 +299,13 @@ fn follow(invocation: &Invocation, wants_rollback: bool) -> CliResult {
     show(invocation, &response)?;
     let Some(upgrade) = &response.view.upgrade else { return Ok(()) };
     let lost = upgrade.nodes.iter().find(|it| it.state == UpgradeNodeState::RollbackFailed);
+    let is_current =
+        |it: &&UpgradeNode| matches!(it.state, UpgradeNodeState::Done | UpgradeNodeState::UpToDate);
+    let (all, current) = (upgrade.nodes.len(), upgrade.nodes.iter().filter(is_current).count());
     match (lost, &upgrade.failure) {
+        (_, None) if upgrade.request.system && upgrade.phase.has_ended() && current < all => {
+            Err(CliError::new(format!("{} of {all} hosts were not updated", all - current)))
+        }
         (Some(node), _) => Err(CliError::new(format!("cannot roll back {node}"))),
         (None, Some(failure)) if !wants_rollback => {
             Err(CliError::new(format!("the upgrade failed: {failure}")))
@@ -292,6 +335,8 @@ fn show(invocation: &Invocation, response: &JsonResponse<UpgradeView>) -> CliRes
             return Ok("there has been no upgrade\n".to_owned());
         };
         let goal = upgrade.version.as_ref().map(|version| format!("version {version}"));
+        let goal =
+            goal.or_else(|| upgrade.request.system.then(|| "update the hosts' systems".to_owned()));
         let mut fields = Fields::default();
         fields
             .push("goal", Cell::new(goal.as_deref().unwrap_or("reboot the hosts")))
@@ -312,7 +357,7 @@ fn show(invocation: &Invocation, response: &JsonResponse<UpgradeView>) -> CliRes
 }
 
 fn node_table(upgrade: &Upgrade) -> Table {
-    use UpgradeNodeState::{Done, Failed, RollbackFailed, Skipped};
+    use UpgradeNodeState::{Done, Failed, RollbackFailed, Skipped, UpToDate};
     let mut table = Table::new(&["WAVE", "NODE", "SITE", "FROM", "STATE", "REASON"]);
     for node in &upgrade.nodes {
         table.row(vec![
@@ -321,7 +366,7 @@ fn node_table(upgrade: &Upgrade) -> Table {
             Cell::or_dash(node.site.as_ref()),
             Cell::new(&node.from),
             match node.state {
-                Done => Cell::toned(node.state, Tone::Good),
+                Done | UpToDate => Cell::toned(node.state, Tone::Good),
                 Skipped => Cell::toned(node.state, Tone::Warn),
                 Failed | RollbackFailed => Cell::toned(node.state, Tone::Bad),
                 _ => Cell::new(node.state),

@@ -118,7 +118,10 @@ fn list(invocation: &Invocation, tokens: &[TokenView]) -> String {
             (JoinRole::Host, None) => "host",
             (JoinRole::Member, _) => "member",
         };
-        let role = token.site.as_ref().map_or(role.to_owned(), |site| format!("{role} in {site}"));
+        let role = token.claim.as_ref().map_or(role.to_owned(), |claim| {
+            format!("claim of {} ({:.19})", claim.name, claim.machine.to_string())
+        });
+        let role = token.site.as_ref().map_or(role.clone(), |site| format!("{role} in {site}"));
         let state = match (token.valid, token.uses_left) {
             (true, _) => Cell::toned("valid", Tone::Good),
             (false, 0) => Cell::dim("used up"),

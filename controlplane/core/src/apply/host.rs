@@ -280,6 +280,9 @@ impl Transaction<'_> {
                 status.given_up = false;
             });
             self.emit(kind, ResourceId::Host(*id), message);
+            if *connectivity == Connectivity::Connected {
+                self.withdraw_replacements(*id)?;
+            }
         }
         Ok(Outcome::Done)
     }

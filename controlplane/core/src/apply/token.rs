@@ -1,6 +1,8 @@
 //! Rules for creating and revoking join tokens.
 
+use novacron_protocol::HostId;
 use novacron_protocol::limits::TOKENS_MAX;
+use novacron_protocol::wire::claim::HostClaim;
 use novacron_protocol::wire::join_token::JoinRole;
 
 use crate::apply::lifecycle::Lifecycle;
@@ -26,6 +28,9 @@ impl Lifecycle for TokenSpec {
             return Err(Rejection::invalid("role", "only hosts get labels and projects"));
         }
         tx.check_host_projects(spec.host, &spec.projects)?;
+        if let Some(claim) = &spec.claim {
+            tx.check_new_claim(spec, claim)?;
+        }
         let purpose = match (spec.host, spec.replaces) {
             (Some(_), _) if spec.role != JoinRole::Host => {
                 return Err(Rejection::invalid("role", "only hosts can rejoin"));
@@ -51,7 +56,11 @@ impl Lifecycle for TokenSpec {
             let now = tx.clock;
             tx.resources.tokens.remove_where(|it| it.is_expired(now) || it.uses_left() == 0);
         }
-        tx.create(new, format!("join token created for {purpose}"))
+        let message = match &spec.claim {
+            Some(claim) => format!("a machine was claimed as host {}", claim.name),
+            None => format!("join token created for {purpose}"),
+        };
+        tx.create(new, message)
     }
 
     fn update(tx: &mut Transaction<'_>, old: &Token, new: &Manifest<Self>) -> ApplyResult {
@@ -60,12 +69,47 @@ impl Lifecycle for TokenSpec {
 
     fn delete(tx: &mut Transaction<'_>, token: &Token) -> ApplyResult {
         tx.resources.tokens.remove(token.meta.id);
-        tx.emit(EventKind::TokenRevoked, ResourceId::Token(token.meta.id), "join token revoked");
+        let message = match &token.spec.claim {
+            Some(claim) => format!("the claim for host {} is withdrawn", claim.name),
+            None => "join token revoked".to_owned(),
+        };
+        tx.emit(EventKind::TokenRevoked, ResourceId::Token(token.meta.id), message);
         Ok(Outcome::Done)
     }
 }
 
 impl Transaction<'_> {
+    fn check_new_claim(&self, spec: &TokenSpec, claim: &HostClaim) -> Result<(), Rejection> {
+        if spec.role != JoinRole::Host || spec.uses != 1 {
+            return Err(Rejection::invalid("machine", "a claim admits one host"));
+        }
+        for token in self.resources.tokens.iter().filter(|token| token.is_usable(self.clock)) {
+            let is_rival = |it: &&HostClaim| it.machine == claim.machine || it.name == claim.name;
+            if let Some(rival) = token.spec.claim.as_ref().filter(is_rival) {
+                let (name, id) = (&rival.name, token.meta.id);
+                return Err(match rival.machine == claim.machine {
+                    true => {
+                        conflict!("the machine is claimed already, as host {name} by token {id}")
+                    }
+                    false => conflict!("another machine is claimed as host {name}, by token {id}"),
+                });
+            }
+        }
+        self.check_claim(spec, claim)
+    }
+
+    /// Withdraws the claims that would replace `host`. Otherwise its next outage would lock it out, with the
+    /// only current copy of its disks.
+    pub(super) fn withdraw_replacements(&mut self, host: HostId) -> Result<(), Rejection> {
+        let waits = |token: &&Token| {
+            token.spec.host == Some(host) && token.spec.claim.is_some() && token.uses_left() > 0
+        };
+        for token in Vec::from_iter(self.resources.tokens.iter().filter(waits).cloned()) {
+            TokenSpec::delete(self, &token)?;
+        }
+        Ok(())
+    }
+
     /// Revokes the usable join and peer tokens that `issuer` has created and may have kept.
     pub(super) fn revoke_tokens_issued_by(&mut self, issuer: &User) -> Result<(), Rejection> {
         if self.is_from_0_2 {

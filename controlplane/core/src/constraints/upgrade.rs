@@ -4,15 +4,20 @@ use novacron_protocol::cluster::upgrade::{
     HealthSample, Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState, UpgradePhase,
     UpgradeRequest,
 };
+
+use novacron_protocol::vm::{GuestHealth, TargetState, VmState};
 use novacron_protocol::wire::upgrade::{PackageInfo, UpgradeComponent, debian_architecture};
 use novacron_protocol::{Bounded as _, Labels, Name, ObjectId, Timestamp, UtcTime};
 
 use crate::command::MemberRelease;
 use crate::outcome::Rejection;
 use crate::resources::host::Host;
+use crate::resources::vm::Vm;
 use crate::state::State;
 
 /// Plans an upgrade: each member in a wave of its own, then the hosts, ordered by site.
+///
+/// For a system update, see [`assign_site_waves`].
 ///
 /// Nodes that already run the version are left out. Disconnected hosts are marked as skipped.
 ///
@@ -33,8 +38,13 @@ pub fn plan(
         nodes.extend(with_package(node, &release.architecture, &packages)?);
     }
 
-    let is_selected =
-        |host: &&Host| request.selector.first_missing_on_host(&host.meta.labels).is_none();
+    let is_selected = |host: &&Host| {
+        let site = state.site(host.site_name());
+        request.selector.first_missing_on_host(&host.meta.labels).is_none()
+            || site.is_some_and(|site| {
+                request.selector.selects_site(&site.meta.name, &site.meta.labels)
+            })
+    };
     let selector = &request.selector;
     if *selector != Labels::default() && !state.hosts().any(|host| is_selected(&host)) {
         let message = format!("no host has the labels {selector}");
@@ -50,7 +60,14 @@ pub fn plan(
         if !host.is_connected() {
             (node.state, node.reason) = (UpgradeNodeState::Skipped, Some("disconnected".into()));
         }
-        hosts.extend(match request.reboot {
+        if request.system {
+            node.has_member = inventory.system.as_ref().is_some_and(|it| it.has_member);
+            if inventory.system.is_none() {
+                let reason = "it needs apt and the package novacron-updater".to_owned();
+                (node.state, node.reason) = (UpgradeNodeState::Skipped, Some(reason));
+            }
+        }
+        hosts.extend(match request.reboots_hosts() {
             true => Some(node),
             false => with_package(node, &inventory.cpu.architecture, &packages)?,
         });
@@ -61,7 +78,8 @@ pub fn plan(
         UpgradeNodeId::Member(_) => false,
     };
     // In the log of release 0.2.0, which has no voters, the leader grants the leases.
-    let restarts_member = (request.reboot || !nodes.is_empty()) && state.sites.voters.is_empty();
+    let restarts_member =
+        (request.reboots_hosts() || !nodes.is_empty()) && state.sites.voters.is_empty();
     if restarts_member
         && members.len() < 3
         && state.disarmed().is_none()
@@ -80,12 +98,18 @@ pub fn plan(
     hosts.sort_by_cached_key(|it| {
         (it.state, it.site.clone(), is_witness(it), has_leased_vms(it), it.name.clone())
     });
-    assign_waves(&mut hosts, nodes.len() as u32, request);
+    match request.system {
+        true => assign_site_waves(&mut hosts, request),
+        false => assign_waves(&mut hosts, nodes.len() as u32, request),
+    }
     nodes.extend(hosts);
 
     if !nodes.iter().any(|node| node.state == UpgradeNodeState::Pending) {
         return Err(match request.reboot {
             true => conflict!("cannot reboot hosts: no connected host matches the selector"),
+            false if request.system => conflict!(
+                "cannot update hosts: none that is selected and connected has the package novacron-updater"
+            ),
             false => conflict!("cannot upgrade: no member or connected host needs these packages"),
         });
     }
@@ -113,8 +137,16 @@ pub(crate) fn closed_site<'a>(
 ) -> Option<&'a Name> {
     let UpgradeNodeId::Host(id) = node.id else { return None };
     let site = state.site(state.host(id)?.site_name())?;
-    (node.state == UpgradeNodeState::Pending && !site.spec.allows_maintenance(at))
-        .then_some(&site.meta.name)
+    (matches!(node.state, UpgradeNodeState::Pending | UpgradeNodeState::Draining)
+        && !site.spec.allows_maintenance(at))
+    .then_some(&site.meta.name)
+}
+
+/// Whether `vm` runs as it should, and passes its health check if it has one.
+pub(crate) fn is_serving(vm: &Vm) -> bool {
+    vm.status.target == TargetState::Running
+        && vm.status.seen.as_ref().is_some_and(|seen| seen.state == VmState::Running)
+        && vm.health().is_none_or(|health| matches!(health, GuestHealth::Healthy))
 }
 
 fn validate(request: &UpgradeRequest) -> Result<Vec<PackageInfo>, Rejection> {
@@ -122,7 +154,8 @@ fn validate(request: &UpgradeRequest) -> Result<Vec<PackageInfo>, Rejection> {
         true => Ok(()),
         false => Err(Rejection::invalid(field, format!("cannot upgrade: {message}"))),
     };
-    let UpgradeRequest { waves, packages, reboot, replace_members, .. } = request;
+    let UpgradeRequest { waves, packages, replace_members, stop_vms, .. } = request;
+    let reboot = request.reboots_hosts();
     if let Some((field, message)) = request.first_breach() {
         return Err(Rejection::invalid(&field, message));
     }
@@ -131,7 +164,9 @@ fn validate(request: &UpgradeRequest) -> Result<Vec<PackageInfo>, Rejection> {
     require(rises && waves.last() == Some(&100), "waves", message)?;
     let message = "a reboot takes no packages and replaces no members";
     require(!reboot || (packages.is_empty() && !replace_members), "reboot", message)?;
-    require(*reboot || !packages.is_empty(), "packages", "give packages, or ask for a reboot")?;
+    require(reboot || !packages.is_empty(), "packages", "give packages, or ask for a reboot")?;
+    require(!(request.reboot && request.system), "reboot", "a system update reboots by itself")?;
+    require(reboot || !stop_vms, "stop_vms", "only a reboot stops VMs")?;
 
     let mut infos: Vec<PackageInfo> = Vec::new();
     for package in packages {
@@ -160,6 +195,9 @@ fn pending(id: UpgradeNodeId, name: &Name, version: &str) -> UpgradeNode {
         wave: 0,
         state: UpgradeNodeState::Pending,
         reason: None,
+        has_member: false,
+        has_kvm: false,
+        running_vms: Vec::new(),
     }
 }
 
@@ -186,17 +224,40 @@ fn with_package(
     }
 }
 
-/// Numbers the waves of `hosts` from `first`, without empty waves. Skipped hosts come last, and
-/// count in no share.
-fn assign_waves(hosts: &mut [UpgradeNode], first: u32, request: &UpgradeRequest) {
-    let count = hosts.iter().filter(|host| host.state == UpgradeNodeState::Pending).count();
+/// Puts all pending hosts of a site into one wave, and the hosts that are not pending into the last.
+pub(crate) fn assign_site_waves(hosts: &mut [UpgradeNode], request: &UpgradeRequest) {
+    let is_pending = |host: &UpgradeNode| host.state == UpgradeNodeState::Pending;
+    hosts.sort_by_cached_key(|host| (!is_pending(host), host.site.clone()));
+    let mut sites =
+        Vec::from_iter(hosts.iter().filter(|it| is_pending(it)).map(|it| it.site.clone()));
+    sites.dedup();
+    let ends = wave_ends(sites.len(), request);
+    for host in hosts {
+        let index = sites.binary_search(&host.site).ok().filter(|_| is_pending(host));
+        host.wave = wave_at(&ends, index.unwrap_or(sites.len()));
+    }
+}
+
+/// Returns how many of `count` items are in each wave and those before it.
+fn wave_ends(count: usize, request: &UpgradeRequest) -> Vec<usize> {
     let mut ends: Vec<usize> = match request.reboot {
         true => (1..=count).collect(),
         false => request.waves.iter().map(|it| (count * usize::from(*it)).div_ceil(100)).collect(),
     };
     ends.dedup();
+    ends
+}
+
+fn wave_at(ends: &[usize], index: usize) -> u32 {
+    ends.partition_point(|end| *end <= index).min(ends.len().saturating_sub(1)) as u32
+}
+
+/// Numbers the waves of `hosts` from `first`, without empty waves. Skipped hosts come last, and
+/// count in no share.
+fn assign_waves(hosts: &mut [UpgradeNode], first: u32, request: &UpgradeRequest) {
+    let count = hosts.iter().filter(|host| host.state == UpgradeNodeState::Pending).count();
+    let ends = wave_ends(count, request);
     for (index, host) in hosts.iter_mut().enumerate() {
-        let wave = ends.partition_point(|end| *end <= index).min(ends.len().saturating_sub(1));
-        host.wave = first + wave as u32;
+        host.wave = first + wave_at(&ends, index);
     }
 }

@@ -1,4 +1,4 @@
-//! Drives rolling upgrades and reboots.
+//! Drives rolling upgrades, reboots and system updates.
 //!
 //! The Raft log holds the plan and its phase. The leader repeatedly sends [`UpgradeController::requests`],
 //! passes the responses to [`UpgradeController::handle_report`], and proposes the result of
@@ -8,14 +8,17 @@
 //! disabled until an operator finalizes the upgrade, which raises [`State::version`].
 
 mod health;
+mod system;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::cluster::upgrade::{
     Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState as NodeState, UpgradePhase,
+    UpgradeRequest,
 };
 use novacron_protocol::version::Version;
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::upgrade::{NodeAction, NodeReport, NodeRequest, UpdatePhase};
 use novacron_protocol::{MemberId, ObjectId, Timestamp};
 
@@ -31,6 +34,8 @@ const BASELINE_TIME: Duration = Duration::from_secs(10);
 const UPDATER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a node may install or remove a package before its timeout starts.
 const BUSY_MAX: Duration = Duration::from_secs(600);
+/// The same for the updates of an operating system.
+const SYSTEM_BUSY_MAX: Duration = Duration::from_secs(2 * 3600);
 /// Minimum interval between log entries that only say what a phase waits for.
 const NOTE_INTERVAL: Duration = Duration::from_secs(15);
 /// Limits that keep a command within the size of a Raft entry.
@@ -114,6 +119,13 @@ impl UpgradeController {
             UpgradePhase::Installing if upgrade.request.reboot => {
                 phase == Some(UpdatePhase::Rebooted)
             }
+            // The observation begins once the VMs are back, because their start loads the host.
+            UpgradePhase::Installing if upgrade.request.system => {
+                matches!(phase, Some(UpdatePhase::Unconfirmed | UpdatePhase::Confirmed))
+                    && upgrade
+                        .wave_nodes()
+                        .any(|it| it.id == node && system::defect(state, it).is_none())
+            }
             UpgradePhase::Installing => is_new && phase == Some(UpdatePhase::Unconfirmed),
             UpgradePhase::ReplacingMembers => is_new,
             _ => true,
@@ -184,6 +196,8 @@ impl UpgradeController {
                 "no host of the first wave is reachable and healthy".to_owned(),
             ),
             (None, Phase::Preparing) => UpgradeProgress::Measured(sample()),
+            // A host that has just booted is slower than before.
+            (None, Phase::Installing) if upgrade.request.system => UpgradeProgress::Next,
             (None, Phase::Installing) => match health::regression(upgrade.baseline, sample()) {
                 Some(text) => UpgradeProgress::Fail(format!("wave {}: {text}", upgrade.wave + 1)),
                 None => UpgradeProgress::Next,
@@ -212,8 +226,15 @@ impl UpgradeController {
             .map(|seconds| Duration::from_secs(seconds.into()));
         let is_overdue = |since: Option<Duration>| now > since.unwrap_or(self.entered_at) + timeout;
         let is_silent = is_overdue(history.contacted_at);
-        let busy_at = history.busy_at.unwrap_or(self.entered_at).min(self.entered_at + BUSY_MAX);
+        let busy_max = if upgrade.request.system { SYSTEM_BUSY_MAX } else { BUSY_MAX };
+        let busy_at = history.busy_at.unwrap_or(self.entered_at).min(self.entered_at + busy_max);
         let phase = history.phase();
+        if upgrade.request.system
+            && let Some(result) =
+                system::judge(state, upgrade, node, history, is_overdue(Some(busy_at)))
+        {
+            return result;
+        }
         match upgrade.phase {
             UpgradePhase::Staging => {
                 let error_at = self.updater_errors.get(&node.id);
@@ -224,11 +245,17 @@ impl UpgradeController {
                     _ if is_silent && !node.is_member() => {
                         Mark(NodeState::Skipped, "unreachable".to_owned())
                     }
-                    None if error_at
-                        .zip(history.contacted_at)
-                        .is_some_and(|(since, at)| at >= *since + UPDATER_TIMEOUT) =>
+                    None if !upgrade.request.system
+                        && error_at
+                            .zip(history.contacted_at)
+                            .is_some_and(|(since, at)| at >= *since + UPDATER_TIMEOUT) =>
                     {
                         Fatal(history.problem())
+                    }
+                    None if upgrade.request.system
+                        && error_at.is_some_and(|at| is_overdue(Some(*at))) =>
+                    {
+                        Mark(NodeState::Skipped, history.problem())
                     }
                     _ => Waiting(history.problem()),
                 }
@@ -237,7 +264,7 @@ impl UpgradeController {
             UpgradePhase::Preparing if !node.is_member() && is_overdue(history.healthy_since) => {
                 Mark(NodeState::Skipped, format!("not healthy beforehand: {}", history.problem()))
             }
-            UpgradePhase::Draining => drain_result(state, node),
+            UpgradePhase::Draining => drain_result(state, upgrade, node),
             UpgradePhase::Installing | UpgradePhase::Confirming
                 if matches!(phase, Some(UpdatePhase::RollingBack | UpdatePhase::RolledBack)) =>
             {
@@ -300,6 +327,14 @@ fn is_held(upgrade: &Upgrade) -> bool {
 /// Holds back the hosts of the next wave whose sites are outside their maintenance windows. The others
 /// go first, because the windows of different sites may never coincide.
 fn window_delay(state: &State, upgrade: &Upgrade, at: Timestamp) -> Option<UpgradeProgress> {
+    // A drain can take hours, and a reboot must not follow it into the opening hours.
+    if upgrade.phase == UpgradePhase::Draining && upgrade.request.system {
+        let late = participants(upgrade).filter(|node| closed_site(state, node, at).is_some());
+        let marks = Vec::from_iter(
+            late.take(MARKS_MAX).map(|node| (node.id, NodeState::Pending, String::new())),
+        );
+        return (!marks.is_empty()).then_some(UpgradeProgress::Mark(marks));
+    }
     if upgrade.phase != UpgradePhase::Preparing {
         return None;
     }
@@ -329,17 +364,17 @@ fn blocking_member<'a>(state: &'a State, upgrade: &Upgrade) -> Option<&'a Member
 
 /// The nodes that take part in the current phase.
 fn participants(upgrade: &Upgrade) -> impl Iterator<Item = &UpgradeNode> {
-    upgrade.nodes.iter().filter(|node| {
+    let next = BTreeSet::from_iter(upgrade.next_nodes().iter().map(|node| node.id));
+    upgrade.nodes.iter().filter(move |node| {
         let is_in_wave = node.wave == upgrade.wave && !is_held(upgrade);
         match upgrade.phase {
             UpgradePhase::Staging => node.state == NodeState::Pending,
-            UpgradePhase::Preparing | UpgradePhase::Draining => {
-                is_in_wave && node.state == NodeState::Pending
-            }
+            UpgradePhase::Preparing => is_in_wave && next.contains(&node.id),
+            UpgradePhase::Draining => is_in_wave && node.state == NodeState::Draining,
             UpgradePhase::Installing | UpgradePhase::Confirming => {
                 is_in_wave && node.state == NodeState::Installing
             }
-            UpgradePhase::RollingBack => is_in_wave && node.needs_rollback(),
+            UpgradePhase::RollingBack => is_in_wave && upgrade.needs_rollback(node),
             _ => false,
         }
     })
@@ -347,6 +382,10 @@ fn participants(upgrade: &Upgrade) -> impl Iterator<Item = &UpgradeNode> {
 
 fn action(state: &State, upgrade: &Upgrade, node: &UpgradeNode) -> Option<NodeAction> {
     Some(match (upgrade.phase, node.package) {
+        (UpgradePhase::Staging, _) if upgrade.request.system => NodeAction::StageSystem,
+        (UpgradePhase::Installing, _) if upgrade.request.system => {
+            NodeAction::UpdateSystem { timeout_s: upgrade.request.timeout_s }
+        }
         (UpgradePhase::Staging, Some(index)) => {
             let package = upgrade.request.packages.get(index as usize)?;
             let boot = state.image(package.image?)?.spec.boot.clone();
@@ -375,7 +414,7 @@ fn has_upgraded_host(upgrade: &Upgrade) -> bool {
 fn lacks_canary(upgrade: &Upgrade) -> bool {
     let is_skipped_host =
         |node: &UpgradeNode| !node.is_member() && node.state == NodeState::Skipped;
-    !upgrade.request.reboot
+    !upgrade.request.reboots_hosts()
         && !has_upgraded_host(upgrade)
         && upgrade.wave_nodes().all(is_skipped_host)
 }
@@ -383,25 +422,33 @@ fn lacks_canary(upgrade: &Upgrade) -> bool {
 /// Describes a failed node if the failures exceed the limit. No member may fail, and no host before
 /// another has succeeded.
 fn excess_failure(upgrade: &Upgrade) -> Option<String> {
-    let failed = || upgrade.nodes.iter().filter(|node| node.state == NodeState::Failed);
+    let failed = || upgrade.nodes.iter().filter(|node| upgrade.has_failed(node));
     let limit = if has_upgraded_host(upgrade) { upgrade.request.failures_max as usize } else { 0 };
     let node = failed().nth(limit)?;
     Some(format!("{node}: {}", node.reason.as_deref().unwrap_or_default()))
 }
 
-fn drain_result(state: &State, node: &UpgradeNode) -> NodeResult {
+fn drain_result(state: &State, upgrade: &Upgrade, node: &UpgradeNode) -> NodeResult {
     let UpgradeNodeId::Host(id) = node.id else { return NodeResult::Ready };
     let Some(host) = state.host(id) else { return NodeResult::Ready };
     if host.status.drain.is_some() {
         return NodeResult::Waiting("its VMs are migrating".to_owned());
     }
-    match state.vms_on(id).next() {
-        _ if host.spec.cordon.is_none() => NodeResult::Fatal("it was uncordoned".to_owned()),
-        Some(_) => NodeResult::Fatal(format!(
-            "the drain left VMs on it; see `novacron host drain {} --dry-run`",
+    let UpgradeRequest { system, stop_vms, .. } = upgrade.request;
+    let mut vms = state.vms_on(id).filter(|vm| !system || vm.status.target != TargetState::Stopped);
+    let obstacle = match vms.next() {
+        _ if stop_vms => return NodeResult::Ready,
+        _ if host.spec.cordon.is_none() => "it was uncordoned".to_owned(),
+        Some(_) => format!(
+            "the drain left VMs on it; see `novacron host drain {} --dry-run`, or add --stop-vms",
             node.name
-        )),
-        None => NodeResult::Ready,
+        ),
+        None => return NodeResult::Ready,
+    };
+    if system {
+        NodeResult::Mark(NodeState::Skipped, obstacle)
+    } else {
+        NodeResult::Fatal(obstacle)
     }
 }
 

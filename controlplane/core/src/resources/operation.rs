@@ -195,6 +195,7 @@ pub enum OperationKind {
     MoveDisks,
     Upgrade,
     RebootHosts,
+    UpdateHosts,
     RollBackUpgrade,
     RotateCa,
     Rebalance,
@@ -240,6 +241,7 @@ impl OperationKind {
             Self::RebuildVm => PROCEDURE_TIMEOUT,
             Self::Upgrade
             | Self::RebootHosts
+            | Self::UpdateHosts
             | Self::RollBackUpgrade
             | Self::RotateCa
             | Self::Rebalance

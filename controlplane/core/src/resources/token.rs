@@ -2,6 +2,7 @@
 
 use novacron_protocol::limits::TOKENS_MAX;
 use novacron_protocol::version::Version;
+use novacron_protocol::wire::claim::HostClaim;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{Digest, HostId, Labels, MemberId, Name, Timestamp, TokenId};
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,9 @@ pub struct TokenSpec {
     /// The projects of those hosts. If empty, a host that rejoins keeps its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub projects: Vec<Name>,
+    /// If set, nobody knows the secret, and the members redeem the token for this machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<HostClaim>,
 }
 
 impl TokenSpec {
@@ -50,6 +54,7 @@ impl TokenSpec {
             site: None,
             host_labels,
             projects,
+            claim: None,
         }
     }
 }
@@ -74,6 +79,10 @@ impl Spec for TokenSpec {
 impl Token {
     pub fn is_expired(&self, now: Timestamp) -> bool {
         now >= self.spec.expires_at
+    }
+
+    pub fn is_usable(&self, now: Timestamp) -> bool {
+        self.uses_left() > 0 && !self.is_expired(now)
     }
 
     pub fn uses_left(&self) -> u32 {

@@ -102,9 +102,12 @@ impl State {
         let is_restarting = |upgrade: &&Upgrade| {
             matches!(upgrade.phase, UpgradePhase::Installing | UpgradePhase::RollingBack)
         };
-        self.upgrade()
-            .filter(is_restarting)
-            .is_some_and(|upgrade| upgrade.wave_nodes().any(is_selected))
+        self.upgrade().filter(is_restarting).is_some_and(|upgrade| {
+            // Most hosts of a system update's wave wait for their turn, or have had it.
+            let is_busy =
+                |node: &&UpgradeNode| !upgrade.request.system || upgrade.needs_rollback(node);
+            upgrade.wave_nodes().filter(is_busy).any(is_selected)
+        })
     }
 
     fn is_planned(&self, alert: &Alert, at: Timestamp) -> bool {

@@ -1,5 +1,7 @@
 //! Upgrades with the real controller and scripted nodes, and the cluster version.
 
+mod system;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -109,8 +111,10 @@ impl Cluster {
     fn respond(&mut self, node: UpgradeNodeId, action: &NodeAction) -> Option<NodeReport> {
         let phase = self.phases.entry(node).or_default();
         match (action, *phase) {
-            (NodeAction::Stage { .. }, UpdatePhase::NotStarted) => *phase = UpdatePhase::Staged,
-            (NodeAction::Install { .. }, UpdatePhase::Staged) => {
+            (NodeAction::Stage { .. } | NodeAction::StageSystem, UpdatePhase::NotStarted) => {
+                *phase = UpdatePhase::Staged;
+            }
+            (NodeAction::Install { .. } | NodeAction::UpdateSystem { .. }, UpdatePhase::Staged) => {
                 *phase = UpdatePhase::Unconfirmed;
                 self.changed.push(node);
             }

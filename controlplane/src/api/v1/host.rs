@@ -7,6 +7,7 @@ mod drives;
 mod logs;
 mod power;
 mod revoke;
+mod updates;
 
 use novacron_api::host::{
     ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms, RenameHost,
@@ -36,7 +37,7 @@ pub(super) fn group() -> RouteGroup {
         .with(routes![power::set_bmc, power::remove_bmc].map(power::for_writers))
         .with(routes![power::get_power, power::set_power].map(power::for_writers))
         .with(routes![revoke::revoke].map(|it| it.needs(Verb::Delete, AccessKind::Hosts)))
-        .with(routes![domain::list, drives::list])
+        .with(routes![domain::list, drives::list, updates::list])
         .with(routes![logs::read].map(|it| it.needs(Verb::Reveal, AccessKind::Hosts)))
         .with(routes![drives::format].map(|it| it.needs(Verb::Write, AccessKind::Pools)))
         .with(routes![domain::adopt].map(|it| it.needs(Verb::Write, AccessKind::Adoption)))

@@ -47,7 +47,8 @@ impl ApiKind for TokenSpec {
             site: token.spec.site.clone(),
             host_labels: token.spec.host_labels.clone(),
             projects: token.spec.projects.clone(),
-            valid: token.uses_left() > 0 && !token.is_expired(api.clock.timestamp()),
+            claim: token.spec.claim.clone(),
+            valid: token.is_usable(api.clock.timestamp()),
         }
     }
 }
@@ -79,6 +80,7 @@ async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiRes
         site,
         host_labels,
         projects,
+        claim: None,
     };
     let change = ctx.change(Command::create(Manifest::unnamed(id, spec))).await?;
     if change.outcome != Outcome::Stored(ResourceId::Token(id)) {
@@ -102,8 +104,8 @@ async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiRes
     Ok(ApiResponse::json(StatusCode::CREATED, &body).after(state))
 }
 
-/// Returns the member addresses to embed in a join token.
-fn addresses(state: &State) -> Vec<DialAddress> {
+/// Returns the member addresses to embed in a join token or an installer.
+pub(super) fn addresses(state: &State) -> Vec<DialAddress> {
     let settled = |role| matches!(role, MemberRole::Learner | MemberRole::Voter);
     let members = state.members().filter(|member| settled(member.status.role));
     members.map(|member| member.spec.addresses.cluster.clone()).collect()

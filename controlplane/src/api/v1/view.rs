@@ -173,6 +173,7 @@ pub(crate) fn host(state: &State, host: &Host) -> HostView {
         is_witness: host.is_witness(),
         can_encrypt: host.can_encrypt(None),
         has_sealed_keys: host.encryption().is_some_and(|it| it.is_sealed),
+        system: inventory.and_then(|inventory| inventory.system.as_deref().cloned()),
         credentials: host.spec.credentials.clone(),
         bmc: host.spec.bmc.as_ref().map(|bmc| bmc.settings.clone()),
         vms: host.status.allocated.vms,

@@ -198,6 +198,7 @@ impl TestMember {
             clock,
         });
         let admission = Admission {
+            waiting: Default::default(),
             cluster: cluster.clone(),
             authority: AuthorityStore::new(ClusterAuthority::load(&config.data_dir).unwrap()),
             certificate_ttl: TIMEOUT,
@@ -207,6 +208,7 @@ impl TestMember {
         };
         let router = api::router(ApiContext {
             site_queues: Default::default(),
+            waiting: admission.waiting.clone(),
             tasks: LeaderTasks::default(),
             federation: federation.clone(),
             drill_endpoint: None,

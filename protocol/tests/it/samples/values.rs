@@ -113,6 +113,7 @@ pub(crate) fn inventory() -> HostInventory {
         labels: labels(),
         address: Some(address("192.0.2.7:7412")),
         volumes: vec![volume()],
+        system: None,
         cpu: HostCpu { architecture: "x86_64".to_owned(), threads: 4 },
         dedicated: DedicatedInventory::with_pool(name("gpu"), 1),
         platform: Some(std::sync::Arc::new(HostPlatform {

@@ -34,24 +34,13 @@ fn with_hosts(name: &str, test: fn(&mut Lab) -> Result<()>) -> Result<()> {
             host.use_own_disk("8G")?;
             host.set_site("shop")?;
             host.set_tpm("swtpm:port=2321")?;
-            start_tpm(host)?;
+            host.start_tpm()?;
         }
         lab.start()?;
         lab.fleet().import_with_disk("os", &lab.guest, "")?;
         test(&mut lab)?;
         lab.take_down()
     })
-}
-
-fn start_tpm(host: &Host) -> Result<()> {
-    let dir = host.space.dir().join("tpm");
-    fs::create_dir_all(&dir)?;
-    let script = format!(
-        "swtpm socket --tpm2 --daemon --tpmstate dir={} --server type=tcp,port=2321 --ctrl type=tcp,port=2322 \
-         --flags not-need-init,startup-clear >/dev/null 2>&1",
-        dir.display()
-    );
-    host.space.shell(&script).map(drop)
 }
 
 fn run(lab: &Lab, lines: &str) -> Result<()> {
@@ -112,7 +101,7 @@ fn is_on_disk(host: &Host, text: &str) -> Result<bool> {
 }
 
 fn power_on(host: &mut Host) -> Result<()> {
-    start_tpm(host)?;
+    host.start_tpm()?;
     host.power_on()
 }
 

@@ -1,7 +1,10 @@
 //! Admission of hosts and members with join tokens, and re-enrolment of hosts.
 
+use novacron_protocol::Digest;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::MEMBERS_MAX;
+use novacron_protocol::scheduling::cloud::Capability;
+use novacron_protocol::wire::claim::{ClaimedMachine, HostClaim};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{HostId, MemberId, Millis, Timestamp};
 
@@ -13,7 +16,7 @@ use crate::resources::ResourceId;
 use crate::resources::event::EventKind;
 use crate::resources::host::{Host, HostSpec};
 use crate::resources::member::{Member, MemberRole, MemberSpec};
-use crate::resources::token::TokenSpec;
+use crate::resources::token::{Token, TokenSpec};
 use crate::state::State;
 use crate::store::Manifest;
 
@@ -62,10 +65,52 @@ impl State {
         if token.is_expired(now) {
             return Err(Rejection::new(RejectionCode::TokenExpired, "the token expired"));
         }
-        if token.uses_left() == 0 && self.admitted_before(join).is_none() {
-            return Err(Rejection::new(RejectionCode::TokenUsedUp, "the token has no uses left"));
+        match &token.spec.claim {
+            _ if self.admitted_before(join).is_some() => Ok(()),
+            _ if token.uses_left() == 0 => {
+                Err(Rejection::new(RejectionCode::TokenUsedUp, "the token has no uses left"))
+            }
+            Some(claim) => self.check_claim(&token.spec, claim),
+            None => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Returns the claim that admits `machine` with the public key `key`, or has admitted it already.
+    pub fn claim_for(
+        &self,
+        machine: ClaimedMachine,
+        key: Digest,
+        now: Timestamp,
+    ) -> Option<&Token> {
+        let claims = self.resources.tokens.iter().filter(|token| {
+            token.spec.claim.as_ref().is_some_and(|claim| claim.machine == machine)
+        });
+        let is_admitted = || self.hosts().any(|host| host.status.key == Some(key));
+        claims.filter(|it| !it.is_expired(now)).find(|it| it.uses_left() > 0 || is_admitted())
+    }
+
+    /// Checks what may change while a claim waits for its machine.
+    pub(crate) fn check_claim(&self, spec: &TokenSpec, claim: &HostClaim) -> Result<(), Rejection> {
+        let Some(id) = spec.host else {
+            let message =
+                format!("host {} exists, and only `--replace` takes its place", claim.name);
+            return match self.host_by_name(&claim.name) {
+                Some(_) => Err(Rejection::new(RejectionCode::NameTaken, message).on("name")),
+                None => Ok(()),
+            };
+        };
+        let host = self.resources.hosts.require(id)?;
+        host.require_capability(Capability::Backup)?;
+        match self.answering_peer(id) {
+            _ if host.is_revoked() => Ok(()),
+            _ if host.is_connected() => {
+                Err(conflict!("cannot replace {host}: it is connected; power it off first"))
+            }
+            Some(peer) => {
+                Err(conflict!("cannot replace {host}: {peer} still reaches it; power it off first"))
+            }
+            None => Ok(()),
+        }
     }
 
     /// If a node with the same public key has already joined the cluster, returns its host or
@@ -142,7 +187,12 @@ impl Transaction<'_> {
 
     fn admit_node(&mut self, join: &Redemption) -> ApplyResult {
         let outcome = match (join.role, self.rejoining_host(join.token)) {
-            (JoinRole::Host, Some(host)) => self.rejoin_host(join, host),
+            (JoinRole::Host, Some(host)) => {
+                if self.token(join.token).is_some_and(|token| token.spec.claim.is_some()) {
+                    self.replace_host(host)?;
+                }
+                self.rejoin_host(join, host)
+            }
             (JoinRole::Host, None) => self.admit_host(join),
             (JoinRole::Member, _) => self.admit_member(join),
         }?;

@@ -1,15 +1,15 @@
 //! Starts, advances, rolls back and finalizes upgrades.
 
+mod reboot;
+
 use std::sync::Arc;
 
 use novacron_protocol::cluster::upgrade::{
-    PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNode, UpgradeNodeId, UpgradeNodeState as NodeState,
-    UpgradePhase, UpgradeRequest,
+    PACKAGE_IMAGE_PREFIX, Upgrade, UpgradeNodeState as NodeState, UpgradePhase, UpgradeRequest,
 };
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::upgrade::PACKAGE_BYTES_MAX;
-use novacron_protocol::{Digest, HostId, Millis, ObjectId, OperationId};
-use uuid::Builder;
+use novacron_protocol::{Millis, ObjectId};
 
 use crate::apply::lifecycle::Lifecycle as _;
 use crate::apply::transaction::Transaction;
@@ -17,7 +17,6 @@ use crate::command::{MemberRelease, UpgradeCommand, UpgradeProgress};
 use crate::constraints::upgrade::{closed_site, plan};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::resources::event::EventKind;
-use crate::resources::host::REBOOT_CORDON;
 use crate::resources::image::ImageSpec;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 
@@ -42,6 +41,8 @@ impl Transaction<'_> {
             UpgradeCommand::Start { request, .. } => {
                 let kind = if request.reboot {
                     OperationKind::RebootHosts
+                } else if request.system {
+                    OperationKind::UpdateHosts
                 } else {
                     OperationKind::Upgrade
                 };
@@ -111,12 +112,13 @@ impl Transaction<'_> {
         let has_backup = self.events.iter().any(|event| {
             event.kind == EventKind::ClusterBackedUp && self.clock - event.at <= BACKUP_AGE_MAX
         });
-        if !has_backup && !request.skip_backup && !request.reboot {
+        if !has_backup && !request.skip_backup && !request.reboots_hosts() {
             return Err(conflict!("cannot upgrade: take a control-plane backup first"));
         }
         let nodes = upgrade.nodes.len();
         let message = match &upgrade.version {
             Some(version) => format!("upgrade of {nodes} node(s) to {version} started"),
+            None if request.system => format!("system update of {nodes} host(s) started"),
             None => format!("rolling reboot of {nodes} host(s) started"),
         };
         self.emit(EventKind::UpgradeStarted, None, message);
@@ -125,25 +127,41 @@ impl Transaction<'_> {
 
     fn progress_upgrade(&mut self, upgrade: &mut Upgrade, progress: &UpgradeProgress) {
         use UpgradePhase as Phase;
-        let is_reboot = upgrade.request.reboot;
+        let UpgradeRequest { reboot: is_reboot, system: is_system, .. } = upgrade.request;
         match (progress, upgrade.phase) {
             (UpgradeProgress::Waiting(text), _) => upgrade.waiting_for = Some(text.clone()),
             (UpgradeProgress::Fail(reason), _) => self.fail_upgrade(upgrade, reason.clone()),
             (UpgradeProgress::Mark(marks), _) => {
                 for (id, state, reason) in marks {
                     if let Some(node) = upgrade.nodes.iter_mut().find(|node| node.id == *id) {
-                        (node.state, node.reason) = (*state, Some(reason.clone()));
+                        let was_chosen = !matches!(node.state, NodeState::Pending);
+                        (node.state, node.reason) =
+                            (*state, Some(reason.clone()).filter(|it| !it.is_empty()));
+                        node.running_vms.clear();
+                        // A host that failed after its reboot stays cordoned.
+                        if was_chosen
+                            && !matches!(state, NodeState::Failed | NodeState::RollbackFailed)
+                        {
+                            self.end_reboot_cordon(*id);
+                        }
                     }
+                }
+                // Other hosts of the same sites take their places, and need their own time.
+                if is_system && upgrade.phase == Phase::Preparing {
+                    enter(upgrade, Phase::Preparing);
                 }
             }
             // The decision may have been made just before the pause.
             (UpgradeProgress::Measured(_), _) if upgrade.paused => {}
             (UpgradeProgress::Measured(baseline), _) => {
                 upgrade.baseline = *baseline;
-                match wave_host(upgrade, NodeState::Pending).filter(|_| is_reboot) {
-                    Some(host) => self.drain_for_reboot(upgrade, host),
-                    None => self.install_wave(upgrade),
+                match upgrade.request.reboots_hosts() && !upgrade.next_nodes().is_empty() {
+                    true => self.drain_for_reboot(upgrade),
+                    false => self.install_wave(upgrade, NodeState::Pending),
                 }
+            }
+            (UpgradeProgress::Next, Phase::Staging) if is_system => {
+                self.advance_system_update(upgrade);
             }
             (UpgradeProgress::Next, Phase::Staging) if upgrade.request.replace_members => {
                 enter(upgrade, Phase::ReplacingMembers);
@@ -151,7 +169,9 @@ impl Transaction<'_> {
             (UpgradeProgress::Next, Phase::Staging | Phase::ReplacingMembers) => {
                 enter(upgrade, Phase::Preparing);
             }
-            (UpgradeProgress::Next, Phase::Draining) => self.install_wave(upgrade),
+            (UpgradeProgress::Next, Phase::Draining) => {
+                self.install_wave(upgrade, NodeState::Draining);
+            }
             (UpgradeProgress::Next, Phase::Installing) if !is_reboot => {
                 enter(upgrade, Phase::Confirming);
             }
@@ -159,10 +179,9 @@ impl Transaction<'_> {
                 self.finish_wave(upgrade);
             }
             (UpgradeProgress::Next, Phase::RollingBack) => {
-                let wave = upgrade.wave;
-                for node in upgrade.nodes.iter_mut().filter(|node| node.wave == wave) {
-                    if node.needs_rollback() {
-                        node.state = NodeState::RolledBack;
+                for from in [NodeState::Installing, NodeState::Failed, NodeState::Done] {
+                    if from != NodeState::Done || !is_system {
+                        self.release_wave(upgrade, from, NodeState::RolledBack);
                     }
                 }
                 self.roll_back_next_wave(upgrade);
@@ -183,28 +202,8 @@ impl Transaction<'_> {
         }
     }
 
-    fn drain_for_reboot(&mut self, upgrade: &mut Upgrade, host: HostId) {
-        let seed = Digest::of(&[&upgrade.id.as_bytes()[..], &host.as_bytes()[..]].concat());
-        let random = seed.0.first_chunk().expect("a digest has 32 bytes");
-        let operation = Builder::from_unix_timestamp_millis(self.clock.0, random).into_uuid();
-        let cordon = self.host(host).and_then(|host| host.spec.cordon.clone());
-        let reason = cordon.as_deref().unwrap_or(REBOOT_CORDON);
-        match self.drain_host(host, reason, 0, OperationId::from_uuid(operation)) {
-            Ok(_) => enter(upgrade, UpgradePhase::Draining),
-            Err(rejection) => self.fail_upgrade(upgrade, rejection.message),
-        }
-    }
-
-    fn end_reboot_cordon(&mut self, host: Option<HostId>) {
-        let host = host.and_then(|id| self.host(id));
-        if let Some(host) = host.filter(|it| it.spec.cordon.as_deref() == Some(REBOOT_CORDON)) {
-            // The host exists, so this cannot fail.
-            let _ = self.set_cordon(host.meta.id, None);
-        }
-    }
-
-    fn install_wave(&mut self, upgrade: &mut Upgrade) {
-        let count = set_wave_state(upgrade, NodeState::Pending, NodeState::Installing);
+    fn install_wave(&mut self, upgrade: &mut Upgrade, from: NodeState) {
+        let count = set_wave_state(upgrade, from, NodeState::Installing);
         let (wave, waves) = (upgrade.wave + 1, upgrade.wave_count());
         let message = format!("wave {wave} of {waves} started with {count} node(s)");
         self.emit(EventKind::UpgradeProgressed, None, message);
@@ -212,11 +211,10 @@ impl Transaction<'_> {
     }
 
     fn finish_wave(&mut self, upgrade: &mut Upgrade) {
-        if upgrade.request.reboot {
-            self.end_reboot_cordon(wave_host(upgrade, NodeState::Installing));
-        }
-        set_wave_state(upgrade, NodeState::Installing, NodeState::Done);
-        if upgrade.nodes.iter().any(|node| node.state == NodeState::Pending) {
+        self.release_wave(upgrade, NodeState::Installing, NodeState::Done);
+        if upgrade.request.system {
+            self.advance_system_update(upgrade);
+        } else if upgrade.nodes.iter().any(|node| node.state == NodeState::Pending) {
             upgrade.wave += 1;
             enter(upgrade, UpgradePhase::Preparing);
         } else if upgrade.request.reboot {
@@ -233,11 +231,9 @@ impl Transaction<'_> {
         if upgrade.phase == UpgradePhase::RollingBack {
             return;
         }
-        if upgrade.request.reboot || !upgrade.nodes.iter().any(UpgradeNode::needs_rollback) {
-            // A host that failed after its reboot stays cordoned.
-            if upgrade.phase == UpgradePhase::Draining {
-                self.end_reboot_cordon(wave_host(upgrade, NodeState::Pending));
-            }
+        self.release_wave(upgrade, NodeState::Draining, NodeState::Pending);
+        if upgrade.request.reboot || !upgrade.nodes.iter().any(|node| upgrade.needs_rollback(node))
+        {
             enter(upgrade, UpgradePhase::Stopped);
             self.emit(EventKind::UpgradeFailed, None, format!("upgrade stopped: {reason}"));
         } else {
@@ -248,11 +244,17 @@ impl Transaction<'_> {
     }
 
     fn roll_back_next_wave(&mut self, upgrade: &mut Upgrade) {
-        if let Some(last) = upgrade.nodes.iter().rfind(|node| node.needs_rollback()) {
+        if let Some(last) = upgrade.nodes.iter().rfind(|node| upgrade.needs_rollback(node)) {
             upgrade.wave = last.wave;
             enter(upgrade, UpgradePhase::RollingBack);
         } else {
-            enter(upgrade, UpgradePhase::RolledBack);
+            // The hosts of earlier waves keep a system update.
+            let phase = if upgrade.request.system {
+                UpgradePhase::Stopped
+            } else {
+                UpgradePhase::RolledBack
+            };
+            enter(upgrade, phase);
             self.emit(EventKind::UpgradeProgressed, None, "the rollback has ended");
         }
     }
@@ -289,14 +291,6 @@ impl Transaction<'_> {
 fn enter(upgrade: &mut Upgrade, phase: UpgradePhase) {
     (upgrade.phase, upgrade.waiting_for) = (phase, None);
     upgrade.step += 1;
-}
-
-/// Returns the first host of the current wave that is in `state`.
-fn wave_host(upgrade: &Upgrade, state: NodeState) -> Option<HostId> {
-    upgrade.wave_nodes().filter(|node| node.state == state).find_map(|node| match node.id {
-        UpgradeNodeId::Host(id) => Some(id),
-        UpgradeNodeId::Member(_) => None,
-    })
 }
 
 /// Moves the current wave's nodes from one state to another, and returns their number.

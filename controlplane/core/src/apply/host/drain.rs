@@ -80,7 +80,9 @@ impl Transaction<'_> {
                 (EventKind::HostDrainStopped, message, OperationStatus::Failed { reason })
             }
         };
-        self.take_drain(id);
+        if let Some(failure) = self.take_drain(id).and_then(|drain| drain.failure) {
+            self.note_failed_migration(id, &failure);
+        }
         self.end_operation(operation, status);
         self.emit(kind, ResourceId::Host(id), message);
         Ok(Outcome::Done)

@@ -104,6 +104,9 @@ impl State {
             }
             (Kind::Upgrade, _) => "The upgraded nodes return to their previous version.",
             (Kind::RebootHosts, _) => "No further hosts reboot.",
+            (Kind::UpdateHosts, _) => {
+                "No further hosts update. Those that are updating return to their previous system, if they can."
+            }
             (Kind::RunDrill, _) => "The fault ends, and the drill is recorded as aborted.",
             (_, OperationSubject::Repository(_)) => "The task stops. Its completed steps stay.",
             _ => return Err(conflict!("{kind} cannot be cancelled; wait for it to finish")),
@@ -280,7 +283,7 @@ fn rebuild_step(phase: Option<&RebuildPhase>, host: &str) -> OperationStep {
 }
 
 fn upgrade_step(upgrade: &Upgrade) -> OperationStep {
-    use UpgradeNodeState::{Installing, Pending, RolledBack};
+    use UpgradeNodeState::{Draining, Installing, Pending, RolledBack};
     let phase = match upgrade.phase {
         UpgradePhase::Preparing if upgrade.paused => "paused".to_owned(),
         UpgradePhase::Installing if upgrade.request.reboot => "rebooting".to_owned(),
@@ -294,10 +297,11 @@ fn upgrade_step(upgrade: &Upgrade) -> OperationStep {
     let (done, left) = match upgrade.phase {
         UpgradePhase::RollingBack => {
             let done = nodes.clone().filter(|node| node.state == RolledBack).count();
-            (done, nodes.filter(|node| node.needs_rollback()).count())
+            (done, nodes.filter(|node| upgrade.needs_rollback(node)).count())
         }
         _ => {
-            let left = nodes.filter(|node| matches!(node.state, Pending | Installing)).count();
+            let left =
+                nodes.filter(|node| matches!(node.state, Pending | Draining | Installing)).count();
             (upgrade.nodes.len() - left, left)
         }
     };

@@ -49,7 +49,10 @@ impl NodeHistory {
             self.count(&report.check);
         }
         (self.contacted_at, self.latest) = (Some(now), Some(report));
-        if matches!(self.phase(), Some(UpdatePhase::Installing | UpdatePhase::RollingBack)) {
+        if matches!(
+            self.phase(),
+            Some(UpdatePhase::Downloading | UpdatePhase::Installing | UpdatePhase::RollingBack)
+        ) {
             self.busy_at = Some(now);
         }
     }

@@ -102,6 +102,7 @@ samples!(operation_kinds: OperationKind {
     "delete-backup": OperationKind::DeleteBackup => OperationKind::DeleteBackup,
     "upgrade": OperationKind::Upgrade => OperationKind::Upgrade,
     "reboot-hosts": OperationKind::RebootHosts => OperationKind::RebootHosts,
+    "update-hosts": OperationKind::UpdateHosts => OperationKind::UpdateHosts,
     "roll-back-upgrade": OperationKind::RollBackUpgrade => OperationKind::RollBackUpgrade,
     "rotate-ca": OperationKind::RotateCa => OperationKind::RotateCa,
     "rebalance": OperationKind::Rebalance => OperationKind::Rebalance,

@@ -196,6 +196,18 @@ fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
     let nodes = state.open_upgrade().into_iter().flat_map(|it| &it.nodes).map(|node| node.state);
     let nodes = count_by("state", UpgradeNodeState::VARIANTS.iter().copied(), nodes);
     out.family("novacron_upgrade_nodes", "Nodes of the upgrade in progress, by `state`", nodes)?;
+    let help = "Machines that have recently asked this member to be claimed";
+    out.gauge("novacron_unclaimed_hosts", help, api.waiting.list().len())?;
+    let systems =
+        || state.hosts().filter_map(|host| host.status.inventory.as_ref()?.system.as_ref());
+    let outdated = systems().filter(|it| it.updates > 0 || it.needs_reboot).count();
+    out.gauge(
+        "novacron_hosts_outdated",
+        "Hosts with pending system updates or a pending reboot",
+        outdated,
+    )?;
+    let insecure = systems().filter(|it| it.security_updates > 0).count();
+    out.gauge("novacron_hosts_security_updates", "Hosts with pending security updates", insecure)?;
     let open = state.open_operations().count();
     out.gauge("novacron_operations_open", "Number of unfinished operations", open)?;
     let ended = state.events().operation_totals().map(|(kind, result, count)| {

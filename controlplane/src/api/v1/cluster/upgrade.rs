@@ -44,7 +44,7 @@ pub(crate) async fn plan(ctx: RequestContext, Json(request): Json<UpgradeRequest
     Ok(ApiResponse::ok(&UpgradeView { upgrade, operation: None }))
 }
 
-/// Start an upgrade or a rolling reboot.
+/// Start an upgrade, a rolling reboot or a system update.
 ///
 /// Upload each package as an image first. Every node verifies its package with its own release keys
 /// before any node installs one.
@@ -76,7 +76,7 @@ pub(crate) async fn resume(ctx: RequestContext) -> ApiResult {
     change(&ctx, Command::Upgrade(UpgradeCommand::SetPaused(false))).await
 }
 
-/// Restore the previous version on all upgraded nodes, or stop a rolling reboot.
+/// Restore the previous version on all upgraded nodes, or stop a rolling reboot or a system update.
 #[utoipa::path(post, path = "/api/v1/upgrade/rollback",
     responses((status = 200, description = "The upgrade", body = UpgradeView)))]
 pub(crate) async fn rollback(ctx: RequestContext) -> ApiResult {

@@ -232,7 +232,9 @@ async fn redeem(
         JoinResponse::Rejected(rejection) => {
             Err(ApiError::invalid("/spec/token", format!("the other cluster refused: {rejection}")))
         }
-        JoinResponse::Host(_) | JoinResponse::Member(_) => Err(failed(&"unexpected response")),
+        JoinResponse::Host(_) | JoinResponse::Member(_) | JoinResponse::Claim(_) => {
+            Err(failed(&"unexpected response"))
+        }
     }
 }
 
