@@ -130,6 +130,11 @@ package: ## Build the Debian packages into target/debian
 	@packaging/setup.sh build package
 	packaging/build-debs.sh
 
+.PHONY: host-image
+host-image: $(if $(PACKAGES),,package) ## Build the installer for hosts into target/host-image/out (root); PACKAGES=DIR
+	@packaging/setup.sh host-image
+	packaging/host-image/build.sh
+
 .PHONY: release
 release: ## Build and sign all release files into target/dist; SIGNING_KEY=FILE, ARCHES=amd64
 	@packaging/setup.sh build dashboard package release

@@ -19,6 +19,7 @@
 #   packaging/setup.sh terraform  protoc, for building the Terraform provider
 #   packaging/setup.sh automation tools for the tests with OpenTofu and Ansible's inventory
 #   packaging/setup.sh hosts      tools that install and run stock hosts, and their storage servers
+#   packaging/setup.sh host-image mmdebstrap, which installs mkosi from Debian 13
 #   packaging/setup.sh versions   mmdebstrap, which installs other releases of libvirt and QEMU
 #   packaging/setup.sh fio        fio, for the disk benchmark
 #   packaging/setup.sh hbal       Ganeti's balancer, for the scheduler's benchmark
@@ -37,8 +38,8 @@ TEST="curl e2fsprogs fdisk git gpg gpg-agent tpm2-tools mtools ntfs-3g python3-v
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign
       ipmitool nut-client nut-server openipmi openssl slapd ldap-utils squid-openssl"
 STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"
-HOSTS="$STORAGE_SERVERS minisign mmdebstrap mtools nbdkit nut-server openipmi openssh-client python3-pytest squid-openssl syslinux tgt"
-INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra fence-agents lvm2 pebble rsyslog samba-ad-dc samba-ad-provision"
+HOSTS="$STORAGE_SERVERS dpkg-dev ipxe minisign mmdebstrap mtools nbdkit nut-server openipmi openssh-client python3-pytest squid-openssl syslinux tgt"
+INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra fence-agents lvm2 openssh-server pebble rsyslog samba-ad-dc samba-ad-provision"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
@@ -205,6 +206,7 @@ for mode in $MODES; do
     terraform) packages="$packages gcc libc6-dev libprotobuf-dev protobuf-compiler" ;;
     automation) packages="$packages $LAB openssl python3-venv" ;;
     hosts) packages="$packages $HOSTS" ;;
+    host-image) packages="$packages mmdebstrap python3" ;;
     versions) packages="$packages jq mmdebstrap" ;;
     fio) packages="$packages fio" ;;
     hbal) packages="$packages ganeti-htools" ;;

@@ -47,9 +47,9 @@ class Fleet:
             server.wait()
         shutil.rmtree(self.work)
 
-    def boot(self, release, **hardware):
+    def boot(self, release, kind=Machine, **hardware):
         """Powers on a fresh host, without waiting for it."""
-        host = Machine(self.directory, len(self.hosts) + 1, release, **hardware)
+        host = kind(self.directory, len(self.hosts) + 1, release, **hardware)
         host.power_on()
         self.hosts.append(host)
         return host
@@ -88,6 +88,7 @@ class Fleet:
 
     def install(self, host, *names):
         host.boot_id()
+        host.run("rm -rf /tmp/packages")
         host.upload("/tmp/packages", *map(package, names))
         host.run("dpkg -i /tmp/packages/*.deb")
 
@@ -125,9 +126,9 @@ class Fleet:
         self.cli(f"image import small --kernel {GUEST}/vmlinuz --initrd {GUEST}/initrd.img --cmdline {cmdline} "
                  f"--disk {GUEST}/root.raw --raw")
 
-    def cli(self, arguments):
+    def cli(self, arguments, **options):
         print(time.strftime("%T"), "novacron", *arguments.split())
-        return run(f"{self.work}/usr/bin/novacron --config {self.context} {arguments}")
+        return run(f"{self.work}/usr/bin/novacron --config {self.context} {arguments}", **options)
 
     def json(self, arguments):
         return json.loads(self.cli(f"-o json {arguments}"))

@@ -85,7 +85,7 @@ class Machine:
         self.initrd = self.image / "root/initrd.img"
         self.name, self.address = f"h{number}", f"192.0.2.{number}"
         self.numa_nodes, self.cpus, self.has_tpm, self.devices = numa_nodes, cpus, tpm, devices
-        run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
+        self._make_root_drive()
         self.drives = {"root": self.file("raw")}
         for serial, mib in (drives or {}).items():
             run(["truncate", f"--size={mib}M", self.drives.setdefault(serial, self.file(f"{serial}.raw"))])
@@ -93,8 +93,22 @@ class Machine:
     def file(self, extension):
         return self.directory / f"{self.name}.{extension}"
 
+    def _make_root_drive(self):
+        run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
+
+    def _connect(self):
+        """Returns QEMU's options for the backend `lan` of the first NIC."""
+        tap = f"tap{self.number}"
+        run(f"ip link show {tap} || ip tuntap add {tap} mode tap; ip link set {tap} master lan up")
+        return f"-netdev tap,id=lan,ifname={tap},script=no,downscript=no"
+
+    def _boot_options(self):
+        # The kernel's rate limit could hide AppArmor denials.
+        kernel_options = f"root=/dev/vda ro console=ttyS0 quiet systemd.hostname={self.name} sysctl.kernel.printk_ratelimit=0"
+        return ["-kernel", self.image / "root/vmlinuz", "-initrd", self.initrd, "-append", f"{kernel_options} {FAST_KERNEL}"]
+
     def power_on(self):
-        tap, drives, self.drive_servers = f"tap{self.number}", "", []
+        drives, self.drive_servers = "", []
         for serial, file in self.drives.items():
             (socket := Path(f"/run/{self.name}.{serial}.nbd")).unlink(missing_ok=True)
             # The cache filter is the drive's write cache: it passes data on only when the host flushes.
@@ -105,7 +119,6 @@ class Machine:
             wait_for("the drive", socket.exists)
             drives += f" -drive if=none,id={serial},format=raw,file=nbd:unix:{socket} -device virtio-blk-pci,drive={serial}"
             drives += ",addr=1" if serial == "root" else f",serial={serial},addr={0x10 + len(self.drive_servers):x}"
-        run(f"ip link show {tap} || ip tuntap add {tap} mode tap; ip link set {tap} master lan up")
         options = "-accel kvm -cpu host" if has_nested_kvm() else EMULATION
         options += f"""
             -machine q35,kernel-irqchip=split -smp {self.cpus},sockets={self.numa_nodes} -m 4096
@@ -113,8 +126,8 @@ class Machine:
             -monitor unix:/run/{self.name}.monitor,server,nowait
             -device intel-iommu,intremap=on,caching-mode=on
             {drives}
-            -netdev tap,id=lan,ifname={tap},script=no,downscript=no
-            -device virtio-net-pci,netdev=lan,addr=2,mac=52:54:00:00:01:0{self.number}
+            {self._connect()}
+            -device virtio-net-pci,id=nic,netdev=lan,addr=2,mac=52:54:00:00:01:0{self.number}
             -device pcie-root-port,id=pcie1,chassis=1,addr=3 -device igb,bus=pcie1
             -device virtio-rng-pci,addr=4 -device i6300esb,addr=5 -serial chardev:console {self.devices}"""
         if self.has_tpm:
@@ -129,13 +142,9 @@ class Machine:
             options += f"""
                 -object memory-backend-ram,id=m{node},size={4096 // self.numa_nodes}M
                 -numa node,nodeid={node},memdev=m{node} -numa cpu,node-id={node},socket-id={node}"""
-        # The kernel's rate limit could hide AppArmor denials.
-        kernel_options = f"root=/dev/vda ro console=ttyS0 quiet systemd.hostname={self.name} sysctl.kernel.printk_ratelimit=0"
         with self.file("qemu.log").open("a") as log:
             self.qemu = subprocess.Popen([
-                "qemu-system-x86_64", *options.split(),
-                "-kernel", self.image / "root/vmlinuz", "-initrd", self.initrd,
-                "-append", f"{kernel_options} {FAST_KERNEL}",
+                "qemu-system-x86_64", *options.split(), *self._boot_options(),
                 "-chardev", f"file,id=console,append=on,path={self.file('console')}",
             ], stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=os.environ | {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"})
         Machine.powered.add(self)
@@ -173,7 +182,7 @@ class Machine:
     def reinstall(self):
         """Cuts the power, and boots a fresh system. The other drives keep their content."""
         self.cut_power()
-        run(["cp", "--sparse=always", self.image / "disk.raw", self.file("raw")])
+        self._make_root_drive()
         self.power_on()
 
     def take_own_initrd(self):

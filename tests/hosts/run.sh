@@ -10,6 +10,7 @@ for release in trixie bookworm; do tests/hosts/host-image.sh $release; done >/de
 tests/hosts/mtty.sh
 tests/hosts/nvme-target.sh
 tests/hosts/guest-image.sh >/dev/null
+packaging/host-image/build.sh >/dev/null
 tests/scripts/debian-guest.sh target/lab/debian
 exec tests/hosts/isolate.sh /usr/bin/python3 -m pytest -p no:cacheprovider --verbose --tb=short -rfEs --durations=0 \
     --durations-min=10 tests/hosts "$@"

@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from archive import KernelArchive
 from fleet import DATA_DISK, LEASE_S, Fleet
 from machine import OUTSIDE, ROOT, run, wait_for
 from model import DiskModel
@@ -88,6 +89,21 @@ def test_random_operations_keep_the_data_on_ceph(fleet, ceph_key, encryption):
     # The storage would remember the previous pool.
     run(f"cd {ceph_key.parent}; rados --conf ceph.conf purge vms --yes-i-really-really-mean-it")
     run_model_in_shared_pool(fleet, f"--rbd vms --monitor {OUTSIDE} --user novacron --key-file {ceph_key}", encryption)
+
+
+def test_system_update_reboots_both_hosts_while_a_guest_keeps_running(fleet):
+    fleet.create("web")
+    boot, data, host_boots = fleet.boot_id("web"), fleet.write("web"), {host.boot_id() for host in fleet.hosts}
+    with KernelArchive(fleet.work / "archive") as archive:
+        archive.publish(99)
+        for host in fleet.hosts:
+            archive.subscribe(host)
+            fleet.install(host, "novacron-updater")
+        wait_for("the updaters", lambda: all(host.get("system") for host in fleet.json("host list")))
+        fleet.cli("upgrade system --observe 10s", timeout_s=3600)
+    assert not host_boots & {host.boot_id() for host in fleet.hosts}
+    assert [host.run("ls /boot/vmlinuz-99") for host in fleet.hosts]
+    assert (fleet.boot_id("web"), fleet.read("web")) == (boot, data)
 
 
 def test_shutdown_migrates_one_guest_and_replicates_the_last_writes_of_another(fleet):

@@ -29,3 +29,5 @@ mod watchdog;
 
 #[path = "../../../packaging/tests/example_configs.rs"]
 mod example_configs;
+#[path = "../../../packaging/tests/installer_disks.rs"]
+mod installer_disks;
