@@ -37,6 +37,7 @@ const PAGES: Record<
   sites: paths.sites(),
   site: paths.site("central"),
   hosts: paths.hosts(),
+  unclaimedHosts: paths.unclaimedHosts(),
   scheduling: paths.scheduling(),
   cluster: paths.cluster(),
   federation: paths.federation(),

@@ -45,6 +45,7 @@ const shellPages: RouteObject[] = [
   page("blueprints", () => import("~/pages/blueprints/BlueprintListPage")),
   page("blueprints/:blueprint", () => import("~/pages/blueprints/BlueprintPage")),
   page("hosts", () => import("~/pages/hosts/HostListPage")),
+  page("unclaimed-hosts", () => import("~/pages/hosts/UnclaimedPage")),
   page("hosts/:host/:tab?", () => import("~/pages/hosts/HostPage")),
   page("scheduling/:tab?", () => import("~/pages/scheduling/SchedulingPage")),
   page("cluster/:tab?", () => import("~/pages/cluster/ClusterPage")),

@@ -37,6 +37,7 @@ export const paths = {
   blueprint: (name: string) => join("blueprints", name),
   site: (name: string) => join("sites", name),
   hosts: () => "/hosts",
+  unclaimedHosts: () => "/unclaimed-hosts",
   host: (name: string, tab?: string) => join("hosts", name, tab),
   scheduling: (tab?: string) => join("scheduling", tab),
   cluster: (tab?: string) => join("cluster", tab),

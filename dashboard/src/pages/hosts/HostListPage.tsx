@@ -1,14 +1,24 @@
 // The list of hosts.
 
 import { Server } from "lucide-react";
-import { Link } from "react-router";
+import { Link, useNavigate } from "react-router";
 import { type Schema, useList } from "~/api";
 import { plural } from "~/lib/format";
 import { paths } from "~/lib/paths";
 import { useUrlState } from "~/lib/url-state";
 import { SiteLink } from "~/pages/sites/SiteLink";
 import { siteOfHost } from "~/pages/sites/sites";
-import { type Column, EmptyState, Labels, Meter, Page, SearchInput, Select, Table } from "~/ui";
+import {
+  Button,
+  type Column,
+  EmptyState,
+  Labels,
+  Meter,
+  Page,
+  SearchInput,
+  Select,
+  Table,
+} from "~/ui";
 import { HostState, hostStates } from "./HostState";
 import { JoinButton } from "./JoinButton";
 import { useHostActions } from "./useHostActions";
@@ -78,6 +88,7 @@ export default function HostListPage() {
   const [site, setSite] = useUrlState("site");
   const [state, setState] = useUrlState("state");
   const { items, dialog } = useHostActions();
+  const navigate = useNavigate();
   const sites = [...new Set(list.items.flatMap((it) => siteOfHost(it) || []))].sort();
   const rows = list.items.filter(
     (it) =>
@@ -94,7 +105,17 @@ export default function HostListPage() {
       </EmptyState>
     );
   return (
-    <Page title="Hosts" actions={<JoinButton kind="host" />}>
+    <Page
+      title="Hosts"
+      actions={
+        <>
+          <Button needs={["read", "join-tokens"]} onClick={() => navigate(paths.unclaimedHosts())}>
+            Unclaimed hosts
+          </Button>
+          <JoinButton kind="host" />
+        </>
+      }
+    >
       <div className="toolbar">
         <SearchInput
           label="Search hosts"

@@ -11,6 +11,7 @@ import { HostDevices } from "./HostDevices";
 import { HostDomains } from "./HostDomains";
 import { HostDrives } from "./HostDrives";
 import { HostState } from "./HostState";
+import { HostUpdates } from "./HostUpdates";
 import { HostVms } from "./HostVms";
 import { HostNetwork, HostStorage, HostSummary } from "./resources";
 import { TaintNotice } from "./taints";
@@ -23,6 +24,7 @@ const TABS = [
   { path: "drives", label: "Drives", Content: HostDrives },
   { path: "devices", label: "Devices", Content: HostDevices },
   { path: "network", label: "Network", Content: HostNetwork },
+  { path: "updates", label: "Updates", Content: HostUpdates },
   { path: "forecast", label: "Forecast", Content: HostForecastTab },
   { path: "domains", label: "Unmanaged domains", Content: HostDomains },
 ];
