@@ -6,6 +6,7 @@ test("a code that no machine shows is refused, unless the machine is off", async
   admin: page,
   errors,
   fleet,
+  confirmLogin,
 }) => {
   errors.allow(/status of 422/);
   const click = (name: string) => page.getByRole("button", { name, exact: true }).click();
@@ -17,6 +18,7 @@ test("a code that no machine shows is refused, unless the machine is off", async
   await page.getByLabel("Name", { exact: true }).fill("shop-12-a");
   await expectAccessible(page);
   await click("Claim");
+  await confirmLogin(page, fleet.password);
   await expect(page.getByText("no machine waits with the code 7c1e-09b4-d2a8-53f0")).toBeVisible();
   await page.getByLabel("The machine is not connected now").check();
   await click("Claim");
