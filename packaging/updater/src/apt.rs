@@ -15,7 +15,7 @@ use crate::dpkg::{Dpkg, run, run_within};
 const SNAPSHOT_TOOL: &str = "/usr/lib/novacron/system-snapshot";
 const MEMBER_IDENTITY: &str = "/var/lib/novacron/controlplane/identity.pem";
 const REBOOT_REQUIRED: &str = "/run/reboot-required";
-/// The package lists as they were at the download. A later wave must not install what the first has never seen.
+/// A copy of apt's package lists from the time of the download, so that all waves install the same versions.
 const STAGED_LISTS: &str = "/var/lib/apt/novacron-lists";
 /// The transient unit in which long commands run.
 const UNIT: &str = "novacron-system-update";

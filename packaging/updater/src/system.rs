@@ -66,7 +66,7 @@ impl<'a> SystemUpdater<'a> {
             || self.state.lock().record.upgrade == Some(request.upgrade)
     }
 
-    /// Fails while the machine may reboot, or return to a system that lacks what is installed now.
+    /// Fails during a system update, whose reboot or rollback would interrupt or undo a package upgrade.
     pub(crate) fn ensure_idle(&self) -> anyhow::Result<()> {
         self.state.lock().ensure_idle()
     }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct UnclaimedHosts {
     /// The latest arrival first.
     pub items: Vec<UnclaimedHost>,
-    /// What an installer needs to find and recognize this cluster. It admits nobody.
+    /// The member addresses and CA fingerprint for an installer. They are not secret.
     pub contact: String,
 }
 

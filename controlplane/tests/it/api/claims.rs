@@ -1,4 +1,4 @@
-//! What a machine without a claim, or with another machine's TPM key, gets from a member.
+//! Tests of a member's responses to unclaimed machines and to forged TPM evidence.
 
 use std::process::Command;
 
