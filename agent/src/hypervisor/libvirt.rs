@@ -178,8 +178,10 @@ impl Libvirt {
         if let Some(known) = self.known_type() {
             return Ok(known);
         }
-        // A hung probe must not block its callers forever, so they then run their own.
-        let _probing = self.probing.try_lock_for(PROBE_WAIT);
+        // A slow probe must not block its callers forever, and a second one would slow it further.
+        let Some(_probing) = self.probing.try_lock_for(PROBE_WAIT) else {
+            return Err(CallError::Busy("the test of KVM has not finished".to_owned()));
+        };
         self.known_type().map_or_else(|| self.find_type(connection), Ok)
     }
 
@@ -194,6 +196,12 @@ impl Libvirt {
             Acceleration::Tcg => DomainType::Tcg,
             // libvirt lists no domains while the probe starts, which can fail an upgrade's health check.
             Acceleration::Auto if connection.has_kvm_guest()? => DomainType::Kvm,
+            // QEMU passed the probe before that VM was defined. Another would delay the VMs after every boot.
+            Acceleration::Auto
+                if connection.has_own_kvm_definition()? && can_use_kvm(connection).is_ok() =>
+            {
+                DomainType::Kvm
+            }
             Acceleration::Auto => match why_no_kvm(connection)? {
                 None => DomainType::Kvm,
                 Some(why) => {
@@ -209,11 +217,16 @@ impl Libvirt {
     }
 }
 
+/// Checks that the kernel and libvirt offer KVM, without starting a guest.
+fn can_use_kvm(connection: &Connection) -> Result<(), String> {
+    connection.offers_kvm().and_then(|()| kvm::probe())
+}
+
 /// Returns the reason why KVM is unusable, if any. Starts a probe guest, because on some machines
 /// `/dev/kvm` opens and creates vCPUs but QEMU still fails.
 fn why_no_kvm(connection: &Connection) -> CallResult<Option<HypervisorError>> {
     let probe = DomainSpec::probe(VmId::from_uuid(Uuid::new_v4()));
-    let probed = match connection.offers_kvm().and_then(|()| kvm::probe()) {
+    let probed = match can_use_kvm(connection) {
         Ok(()) => connection.try_run(&domain_xml::render(&probe, DomainType::Kvm)),
         Err(detail) => Err(CallError::Refused(detail)),
     };

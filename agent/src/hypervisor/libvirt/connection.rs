@@ -93,9 +93,20 @@ impl Connection {
 
     /// Whether any guest is running under KVM.
     pub(super) fn has_kvm_guest(&self) -> CallResult<bool> {
-        let running = self.connect.list_all_domains(sys::VIR_CONNECT_LIST_DOMAINS_RUNNING)?;
-        let mut definitions = running.iter().filter_map(|domain| domain.xml_desc(0).ok());
-        Ok(definitions.any(|xml| xml.starts_with("<domain type='kvm'")))
+        self.has_kvm_domain(sys::VIR_CONNECT_LIST_DOMAINS_RUNNING, |_| true)
+    }
+
+    /// Whether one of NovaCron's own VMs is defined for KVM.
+    pub(super) fn has_own_kvm_definition(&self) -> CallResult<bool> {
+        self.has_kvm_domain(sys::VIR_CONNECT_LIST_DOMAINS_PERSISTENT, |xml| {
+            xml.contains(crate::hypervisor::domain_xml::NAMESPACE)
+        })
+    }
+
+    fn has_kvm_domain(&self, flags: u32, matches: fn(&str) -> bool) -> CallResult<bool> {
+        let domains = self.connect.list_all_domains(flags)?;
+        let mut definitions = domains.iter().filter_map(|domain| domain.xml_desc(0).ok());
+        Ok(definitions.any(|xml| xml.starts_with("<domain type='kvm'") && matches(&xml)))
     }
 
     /// Returns the CPUs, machine types and firmware on offer, or `None` for the test driver.
