@@ -7,4 +7,4 @@ mod outbox;
 pub(crate) mod restore;
 pub(crate) mod runner;
 pub(crate) mod search;
-mod server;
+pub(crate) mod server;

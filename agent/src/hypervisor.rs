@@ -10,7 +10,7 @@ mod definition;
 pub mod domain;
 pub mod domain_xml;
 pub mod guest;
-mod import;
+pub(crate) mod import;
 pub(crate) mod incoming;
 pub mod libvirt;
 pub mod migrations;
@@ -162,6 +162,11 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Returns a domain's live definition, or `None` if it is off.
     fn live_definition(&self, _vm: VmId) -> HypervisorResult<Option<String>> {
         Ok(None)
+    }
+
+    /// Starts a domain that has no definition. It ends with [`Self::destroy`], or with this process.
+    fn start_transient(&self, _spec: &DomainSpec) -> HypervisorResult<()> {
+        Err(unsupported("boot tests"))
     }
 
     /// Notifies the driver that a call timed out, so that later calls avoid the hung connection.

@@ -10,6 +10,7 @@
 //! | [`host_keys`] | the host's key files, and the TPM that seals them |
 //! | [`config`] | `agent.toml` |
 //! | `migration` | live migration and its page cache |
+//! | `import` | imports from other hypervisors |
 //! | [`backup`] | backups and restores |
 //! | `replication` | disk replicas on other hosts |
 //! | [`telemetry`] | collecting, spooling and sending metrics |
@@ -39,6 +40,7 @@ pub mod fencing;
 pub mod files;
 pub mod host_keys;
 pub mod hypervisor;
+mod import;
 pub mod journal;
 mod migration;
 pub mod network;

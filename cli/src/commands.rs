@@ -14,6 +14,7 @@ mod help;
 pub(crate) mod host;
 pub(crate) mod identity;
 pub(crate) mod image;
+mod import;
 pub(crate) mod member;
 pub(crate) mod metrics;
 mod network;
@@ -89,6 +90,9 @@ enum Command {
     /// Manage sites: groups of hosts that keep running and fail over without the uplink
     #[command(subcommand)]
     Site(site::SiteCommand),
+    /// Move VMs in from vSphere, libvirt and Proxmox VE while they run
+    #[command(subcommand)]
+    Import(import::ImportCommand),
     /// Apply the same manifests to many sites, and roll changes out in waves
     #[command(subcommand)]
     Blueprint(blueprint::BlueprintCommand),
@@ -282,6 +286,7 @@ impl Command {
         match self {
             Self::Vm(command) => vm::run(invocation, command),
             Self::Group(command) => group::run(invocation, command),
+            Self::Import(command) => import::run(invocation, command),
             Self::Blueprint(command) => blueprint::run(invocation, command),
             Self::Git(command) => blueprint::git::run(invocation, command),
             Self::Backup(command) => backup::run(invocation, command),

@@ -47,7 +47,13 @@ resource_views! {
     novacron_api::schedule::ScheduleView => "schedule",
     novacron_api::blueprint::BlueprintView => "blueprint",
     novacron_api::blueprint::GitSourceView => "git-source",
+    novacron_api::import::ImportSourceView => "import-source",
     novacron_api::network::SecurityGroupView => "security-group",
+}
+
+impl ResourceView for novacron_api::import::ImportBatchView {
+    const KIND: &'static str = "import-batch";
+    const PLURAL: &'static str = "import-batches";
 }
 
 /// Metadata fields common to the API responses for all resource kinds.

@@ -467,6 +467,13 @@ fn send_desired_set(
         Err(KeyringError::Locked(_)) => return false,
         Err(error) => tracing::error!(%host, %error, "cannot read the cloud credentials"),
     }
+    for access in &mut set.import_sources {
+        match keyring.open_source(access) {
+            Ok(()) => {}
+            Err(KeyringError::Locked(_)) => return false,
+            Err(error) => tracing::error!(%host, %error, "cannot read an import source's secret"),
+        }
+    }
     let mut signed = SignedDesiredSet::unsigned(&set);
     let text = signed.signing_input(host);
     signed.signature = match authority.sign_message(&text) {

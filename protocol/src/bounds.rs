@@ -13,6 +13,8 @@ use crate::federation::recovery::{RecoveryPlanSpec, RecoveryStep};
 use crate::group::{AutoscalePolicy, InstanceGroupSpec, RollingUpdate};
 use crate::identity::access::PermissionRule;
 use crate::identity::project::{ProjectSpec, Quota};
+use crate::import::batch::{BatchVm, ImportBatchSpec};
+use crate::import::source::ImportSourceSpec;
 use crate::metrics::alert::{ALERT_TEXT_LEN_MAX, AlertRuleSpec, ReceiverTarget, SilenceSpec};
 use crate::metrics::query::{self, LabelMatcher, SeriesQuery};
 use crate::network::hostname::GuestHostname;
@@ -310,6 +312,20 @@ crate::bounds! {
         ca_certificates: between(0, 16 << 10),
         signers: between(0, 16),
     } each { signers: between(1, 8 << 10) };
+    ImportSourceSpec {
+        address: line(1, 261),
+        user: line(1, 255),
+        known_hosts: between(0, 8 << 10),
+        fingerprint: line(0, 95),
+        ca_certificates: between(0, 16 << 10),
+        libvirt_uri: line(1, 255),
+    };
+    ImportBatchSpec {
+        vms: between(1, limits::BATCH_VMS_MAX),
+        parallel: between(1, limits::BATCH_VMS_MAX),
+        shutdown_timeout_s: between(1, 3_600),
+    } nested [vms, boot_test];
+    BatchVm { from: line(1, 255) };
     UpgradeRequest {
         packages: between(0, 4),
         waves: between(1, 100),

@@ -14,6 +14,7 @@ pub mod federation;
 pub mod group;
 pub mod host;
 pub mod identity;
+pub mod import;
 pub mod limits;
 pub mod metrics;
 pub mod migration;

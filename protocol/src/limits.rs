@@ -375,6 +375,10 @@ pub const DESIRED_SITE_BYTES_MAX: u64 = 512 << 10;
 pub const SITES_MAX: usize = 5_000;
 /// Maximum number of blueprints, and of Git sources.
 pub const BLUEPRINTS_MAX: usize = 200;
+/// Maximum number of import sources, and of import batches.
+pub const IMPORTS_MAX: usize = 200;
+/// Maximum number of VMs in an import batch. One command creates them all.
+pub const BATCH_VMS_MAX: usize = 50;
 /// Maximum number of templates in a blueprint.
 pub const TEMPLATES_MAX: usize = 64;
 /// Maximum length of a template's file name, in bytes.

@@ -169,6 +169,8 @@ pub enum DiskOrigin {
     Recreated,
     /// The disks, firmware state and snapshots come from this trash entry.
     Trash(ObjectId, TrashUse),
+    /// The disks come from a VM on another hypervisor.
+    Import,
 }
 
 /// Selects the disks that a host keeps when a VM is removed from it.

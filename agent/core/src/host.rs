@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use novacron_protocol::backup::restore::ObservedRestore;
 use novacron_protocol::host::HypervisorHealth;
+use novacron_protocol::import::job::ObservedImport;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::rebuild::{ImageDownload, RebuildProgress};
 use novacron_protocol::vm::{LocalOverride, StopMode, TargetState, VmState};
@@ -120,6 +121,7 @@ struct ManagedVm {
     /// VM's latest task started or finished, so their results may be stale.
     last_task_poll: u64,
     restore: Option<Box<ObservedRestore>>,
+    import: Option<Box<ObservedImport>>,
 }
 
 /// Why the agent rejected a power state request that was made directly on this host.
@@ -517,6 +519,7 @@ impl HostReconciler {
         let listed = self.vms.iter().filter(|(vm, _)| !self.strays.removals.contains_key(*vm));
         let vms = listed.map(|(_, entry)| ObservedVm {
             restore: entry.restore.clone(),
+            import: entry.import.clone(),
             next_image: self.next_image_download(entry.reconciler.desired()),
             ..entry.reconciler.observed()
         });
@@ -621,6 +624,16 @@ impl HostReconciler {
         }
     }
 
+    /// Records the progress of the VM's import, for the next report.
+    pub fn handle_import(&mut self, vm: VmId, seen: Option<ObservedImport>) {
+        if let Some(entry) = self.vms.get_mut(&vm)
+            && entry.import.as_deref() != seen.as_ref()
+        {
+            entry.import = seen.map(Box::new);
+            self.changed();
+        }
+    }
+
     /// Returns the power state that was requested for `vm` directly on this host, if that request
     /// still overrides the control plane's.
     pub fn local_override(&self, vm: VmId) -> Option<LocalOverride> {
@@ -692,7 +705,8 @@ impl HostReconciler {
                     if self.shutdown.is_some() {
                         reconciler.handle_host_shutdown();
                     }
-                    let entry = ManagedVm { last_task_poll, restore: None, reconciler };
+                    let entry =
+                        ManagedVm { last_task_poll, restore: None, import: None, reconciler };
                     self.vms.insert(entry.reconciler.desired().id, entry);
                 }
             }

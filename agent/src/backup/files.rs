@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use novacron_daemon::systemd;
-use novacron_guest_files::{FileError, FileOutput, FileReader, ReaderDisk};
+use novacron_guest_files::{FileError, FileOutput, FileReader, ReaderDisk, WorkerConnection};
 use novacron_protocol::backup::files::BackupFileRequest;
 use novacron_protocol::{Name, ObjectId};
 use novacron_repository::access;
@@ -97,15 +97,18 @@ fn open(
     let disk = repository.disk_reader(&manifest, request.disk.as_str()).map_err(disk_error)?;
     let server = DiskServer::start(server::new_socket(), disk).map_err(disk_error)?;
     let disk = ReaderDisk { uri: server::uri(&server.socket), uses_kvm };
-    let reader = if systemd::is_service() {
-        FileReader::connect(Path::new(SERVICE_SOCKET), &disk)?
-    } else {
-        // This path names the running version even after a package upgrade.
-        let mut worker = Command::new("/proc/self/exe");
-        worker.arg("read-guest-files");
-        FileReader::spawn(worker, &disk)?
-    };
-    Ok(OpenDisk { reader, server, used_at: Instant::now() })
+    Ok(OpenDisk { reader: start_worker()?.open(disk)?, server, used_at: Instant::now() })
+}
+
+/// Gets a process that may open a guest's file systems.
+pub(crate) fn start_worker() -> Result<WorkerConnection, FileError> {
+    if systemd::is_service() {
+        return WorkerConnection::connect(Path::new(SERVICE_SOCKET));
+    }
+    // This path names the running version even after a package upgrade.
+    let mut worker = Command::new("/proc/self/exe");
+    worker.arg("read-guest-files");
+    WorkerConnection::spawn(worker)
 }
 
 fn disk_error(error: impl ToString) -> FileError {

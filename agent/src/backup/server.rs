@@ -22,7 +22,7 @@ const EXPORT: &str = "rustnbd";
 
 /// Returns the socket path for a new export. QEMU runs as a separate user, so the socket is
 /// protected only by its random name in a directory that cannot be listed.
-pub(super) fn new_socket() -> PathBuf {
+pub(crate) fn new_socket() -> PathBuf {
     Path::new(SOCKET_DIR).join(Uuid::new_v4().to_string())
 }
 

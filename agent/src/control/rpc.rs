@@ -32,14 +32,14 @@ use uuid::Uuid;
 
 use self::serial::SerialConsoles;
 use crate::backup::files::OpenDisks;
-use crate::blocking;
 use crate::disk::StorageError;
 use crate::drives::monitor::DriveMonitor;
-use crate::hypervisor::HypervisorError;
 use crate::hypervisor::workers::{CALL_TIMEOUT, DriverCall, HypervisorWorkers};
+use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::migration::{MigrationSource, tunnel};
 use crate::storage::copy::DiskCopier;
 use crate::storage::layout::VmFiles;
+use crate::{blocking, import};
 
 /// Handles control-plane RPCs by using this host's VM files, its hypervisor and the agent's event
 /// loop.
@@ -137,7 +137,15 @@ impl RpcHandler {
                 self.backup_files(call, request).await
             }
             CallRequest::Screenshot { vm } => {
-                match self.call_slow(move |hypervisor| hypervisor.guest()?.screenshot(vm)).await {
+                let take =
+                    move |hypervisor: &dyn Hypervisor| match hypervisor.guest()?.screenshot(vm) {
+                        // A VM that is being imported has no domain but that of its boot test.
+                        Err(HypervisorError::NotFound) => {
+                            hypervisor.guest()?.screenshot(import::test_domain(vm))
+                        }
+                        other => other,
+                    };
+                match self.call_slow(take).await {
                     Ok(png) => call.respond_with_bytes(&CallResponse::Screenshot, png.into()).await,
                     Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
                 }
@@ -186,6 +194,14 @@ impl RpcHandler {
                         done.map_or_else(|it| rejected(it.to_string()), |()| CallResponse::Done)
                     }
                     Err(error) => rejected(error.to_string()),
+                }
+            }
+            CallRequest::SourceVms(ref query) => {
+                let query = query.clone();
+                let listed = blocking::run_long(move || import::list_vms(&query)).await;
+                match listed.unwrap_or_else(|error| Err(error.to_string())) {
+                    Ok(page) => CallResponse::SourceVms(Box::new(page)),
+                    Err(text) => CallResponse::Rejected(CallRejection::Rejected(text)),
                 }
             }
             CallRequest::ShutDownHost => power::shut_down().await,

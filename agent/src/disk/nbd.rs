@@ -22,6 +22,8 @@ use rustix::process::{
 use tempfile::TempDir;
 
 use crate::disk::DiskLocation;
+use crate::disk::location::QemuImage;
+use crate::files;
 
 /// Status flag of the allocation context: the extent reads as zeros.
 const STATE_ZERO: u32 = 2;
@@ -225,7 +227,9 @@ pub(crate) struct QemuNbd {
     child: Child,
     /// Time allowed for a clean exit. Ceph keeps the lock and watch of a killed client for 30 s.
     grace: Duration,
-    dir: TempDir,
+    socket: PathBuf,
+    /// Has the log and the socket.
+    _dir: TempDir,
     /// Keeps alive the thread that started the process.
     _parent: mpsc::Sender<()>,
 }
@@ -235,36 +239,76 @@ impl QemuNbd {
     pub(crate) fn read_only(disk: &DiskLocation, bitmap: Option<&str>) -> io::Result<Self> {
         let mut options = vec!["--read-only"];
         options.extend(bitmap.into_iter().flat_map(|bitmap| ["--bitmap", bitmap]));
-        Self::start(disk, &options)
+        Self::start(disk, &options, None)
     }
 
     /// Serves `disk`. Writes are lost unless [`NbdClient::flush`] follows them.
     pub(crate) fn writable(disk: &DiskLocation) -> io::Result<Self> {
-        Self::start(disk, &["--cache=writeback"])
+        Self::start(disk, &["--cache=writeback"], None)
+    }
+
+    /// Like [`Self::writable`], but frees the space of the ranges that are zeroed.
+    pub(crate) fn sparse(disk: &DiskLocation) -> io::Result<Self> {
+        Self::start(disk, &["--cache=writeback", "--discard=unmap"], None)
+    }
+
+    /// Serves `disk` on `socket`, to every user who knows that path.
+    pub(crate) fn shared(
+        disk: &DiskLocation,
+        socket: PathBuf,
+        is_writable: bool,
+    ) -> io::Result<Self> {
+        let option = if is_writable { "--discard=unmap" } else { "--read-only" };
+        Self::start(disk, &[option], Some(socket))
+    }
+
+    /// Like [`Self::shared`], for a file that is only read.
+    pub(crate) fn shared_image(image: &QemuImage, socket: PathBuf) -> io::Result<Self> {
+        Self::serve(image, Duration::ZERO, &["--read-only"], Some(socket))
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
-        self.dir.path().join("nbd")
+        self.socket.clone()
+    }
+
+    /// Returns the name by which QEMU opens the export.
+    pub(crate) fn uri(&self) -> String {
+        format!("nbd+unix:///?socket={}", self.socket.display())
     }
 
     pub(crate) fn connect(&self) -> io::Result<NbdClient> {
         NbdClient::connect(&self.socket(), "", ExtentKind::Data)
     }
 
-    fn start(disk: &DiskLocation, options: &[&str]) -> io::Result<Self> {
-        let image = disk.qemu_image();
-        let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
+    fn start(disk: &DiskLocation, options: &[&str], shared: Option<PathBuf>) -> io::Result<Self> {
+        let grace = disk.native().map_or(Duration::ZERO, |_| STOP_TIMEOUT);
+        Self::serve(&disk.qemu_image(), grace, options, shared)
+    }
+
+    fn serve(
+        image: &QemuImage,
+        grace: Duration,
+        options: &[&str],
+        shared: Option<PathBuf>,
+    ) -> io::Result<Self> {
+        // Every user can read a command line, so a shared socket gets its secret name through a link.
+        let parent = shared.as_deref().and_then(Path::parent);
+        parent.map_or(Ok(()), files::make_dir)?;
+        let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
+        let dir = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(parent)?;
         let log = dir.path().join("log");
         let mut command = Command::new("qemu-nbd");
         command
             .args(["--persistent", "--shared=0", "--format", image.format.as_str()])
             .args(options);
-        image.add_to(command.arg("--socket").arg(dir.path().join("nbd")));
+        let socket = dir.path().join("nbd");
+        image.add_to(command.arg("--socket").arg(&socket));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
         let (child, _parent) = spawn_dependent(command)
             .map_err(|error| io::Error::other(format!("cannot run qemu-nbd: {error}")))?;
-        let grace = disk.native().map_or(Duration::ZERO, |_| STOP_TIMEOUT);
-        let mut server = Self { child, grace, dir, _parent };
+        let mut server = Self { child, grace, socket, _dir: dir, _parent };
         let deadline = Instant::now() + START_TIMEOUT;
         while let Err(error) = server.connect() {
             if server.child.try_wait()?.is_some() {
@@ -274,6 +318,11 @@ impl QemuNbd {
                 return Err(error);
             }
             thread::sleep(START_POLL);
+        }
+        if let Some(shared) = shared {
+            fs::set_permissions(&server.socket, Permissions::from_mode(0o666))?;
+            fs::hard_link(&server.socket, &shared)?;
+            server.socket = shared;
         }
         Ok(server)
     }
@@ -288,6 +337,7 @@ impl Drop for QemuNbd {
         }
         let _ = self.child.kill();
         let _ = self.child.wait();
+        let _ = fs::remove_file(&self.socket);
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod allowlist;
 mod devices;
+pub(crate) mod remote;
 
 use std::path::Path;
 

@@ -336,6 +336,13 @@ impl Hypervisor for Libvirt {
         })
     }
 
+    fn start_transient(&self, spec: &DomainSpec) -> HypervisorResult<()> {
+        self.call(|connection| {
+            let xml = domain_xml::render(spec, self.domain_type(connection)?);
+            connection.start_transient(&xml).map(drop)
+        })
+    }
+
     fn start(&self, vm: VmId) -> HypervisorResult<()> {
         self.call(|connection| {
             connection.with_host_devices(vm, || match native::is_claimed(vm) {

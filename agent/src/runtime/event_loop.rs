@@ -123,6 +123,7 @@ impl Agent {
                 () = self.stock.changed() => {}
                 () = self.executor.network.changed() => self.update_networks(),
                 () = self.executor.restorer.changed() => {}
+                () = self.executor.importer.changed() => {}
                 _ = heartbeats.tick() => {
                     // Timers do not advance during host suspend, so check deadlines against the
                     // boot clock.
@@ -245,6 +246,7 @@ impl Agent {
         self.executor.network.sync(self.core.desired());
         self.pools.sync(self.core.desired());
         self.executor.restorer.sync(&mut self.core);
+        self.executor.importer.sync(&mut self.core, |vm| self.executor.restorer.file_lock(vm));
         if let Some(vms) = self.stock.sync(self.core.desired(), self.reporter.is_connected()) {
             self.core.handle_stocked(vms);
             self.core.handle_downloads(self.stock.next_images(self.core.desired()));
@@ -660,9 +662,9 @@ impl Agent {
     /// uses them to catch up after it is restored from a backup.
     fn host_state(&self) -> Option<Box<HostState>> {
         let (desired, states) = self.core.resync_state()?;
-        let (inventory, desired) =
-            (self.inventory.clone()?, DesiredSet { encryption: None, ..desired.clone() });
-        Some(Box::new(HostState { inventory, desired, states }))
+        let desired =
+            DesiredSet { encryption: None, import_sources: Vec::new(), ..desired.clone() };
+        Some(Box::new(HostState { inventory: self.inventory.clone()?, desired, states }))
     }
 
     fn heartbeat(&self) -> Heartbeat {

@@ -26,6 +26,7 @@ use crate::control::uplink::{MemberBlobs, Uplink};
 use crate::disk::{StorageError, StorageResult};
 use crate::encryption;
 use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::import::Importer;
 use crate::journal::signature::SignatureVerifier;
 use crate::migration::MigrationSource;
 use crate::network::client::NetworkClient;
@@ -50,6 +51,7 @@ pub(super) struct Executor {
     journal: JournalWriter,
     pub(super) outbound: MigrationSource,
     pub(super) restorer: Restorer,
+    pub(super) importer: Importer,
     pub(super) network: NetworkClient,
     copier: DiskCopier,
     replica_store: ReplicaStore,
@@ -72,6 +74,7 @@ impl Executor {
             needs_images: copier.hypervisor.needs_images(),
             images: Arc::clone(&copier.images),
             vms: copier.vms.clone(),
+            importer: Importer::new(copier.clone()),
             copier,
             replica_store,
             blobs: Arc::new(uplink.blobs()),
@@ -335,6 +338,7 @@ impl Executor {
         let copier = self.copier.clone();
         let (replica_store, sync) = (self.replica_store.clone(), self.outbound.replicas.clone());
         let restored = self.restorer.usable_disks(&desired, cancellation.clone());
+        let imported = self.importer.usable_disks(vm, cancellation.clone());
         self.calls.spawn(vm, async move {
             let holder = copier.clone();
             let _hold = blocking::run(move || holder.hold(vm)).await;
@@ -362,6 +366,18 @@ impl Executor {
                 }
                 DiskOrigin::Recreated => Ok(TaskOutcome::Done),
                 DiskOrigin::Backup => Ok(restored.await),
+                // The conversion of the guest may need the drivers on a CD.
+                DiskOrigin::Import => {
+                    let media = async {
+                        vms.record_bases(&desired).await?;
+                        images.ensure_all(&desired, &*blobs).await
+                    };
+                    match Box::pin(cancellation.run_until_cancelled(media)).await {
+                        Some(Ok(())) => Ok(imported.await),
+                        Some(Err(error)) => Err(error),
+                        None => Ok(TaskOutcome::Abandoned),
+                    }
+                }
                 DiskOrigin::Trash(entry, mode) => {
                     let source = (entry, mode);
                     Box::pin(restore_from_trash(copier, &*blobs, &desired, source, &cancellation))

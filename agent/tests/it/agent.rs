@@ -81,6 +81,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         disk_move: None,
         next_image: None,
         rebuild: None,
+        import: None,
         restore: None,
         pin: None,
         revision: Generation(1),

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::fs;
 use std::process::Command;
 
-use novacron_guest_files::{FileError, FileOutput, FileReader, ReaderDisk};
+use novacron_guest_files::{FileError, FileOutput, FileReader, ReaderDisk, WorkerConnection};
 use novacron_protocol::backup::files::{FileAction, FileListing, FileQuery, FileReply};
 use tempfile::TempDir;
 
@@ -36,7 +36,7 @@ impl TestDisk {
         let mut worker = Command::new(env!("CARGO_BIN_EXE_novacron-agent"));
         worker.arg("read-guest-files").env("LIBGUESTFS_PATH", appliance.trim());
         let uri = self.0.path().join("disk").display().to_string();
-        FileReader::spawn(worker, &ReaderDisk { uri, uses_kvm: false }).unwrap()
+        WorkerConnection::spawn(worker).unwrap().open(ReaderDisk { uri, uses_kvm: false }).unwrap()
     }
 
     fn query(&self, path: &str, action: FileAction) -> Result<(FileReply, Vec<u8>), FileError> {

@@ -11,7 +11,7 @@ const ROOT: &Headings = &[
     ("Daily work", "vm image host backup operation top dashboard doctor"),
     ("Manifests and resources of any kind", "apply diff get delete"),
     ("Storage and networks", "pool volume trash repository network security-group"),
-    ("Automation", "blueprint git group schedule inventory completions"),
+    ("Automation", "blueprint git import group schedule inventory completions"),
     ("Monitoring", "alert event metrics audit dwcp support-bundle"),
     ("Capacity", "rebalance forecast what-if usage"),
     ("Cluster", "cluster site member token upgrade ha chaos key peer recovery"),

@@ -10,7 +10,7 @@ mod edit;
 mod export;
 mod guest;
 mod hardware;
-mod import;
+pub(super) mod import;
 pub(super) mod inventory;
 pub(crate) mod local;
 mod local_console;

@@ -13,6 +13,7 @@ mod host;
 mod host_choice;
 mod identity;
 mod image;
+mod import;
 mod lifecycle;
 mod member;
 mod network;
@@ -145,6 +146,7 @@ impl Transaction<'_> {
             Command::Federation(command) => self.execute_federation(command),
             Command::Group(command) => self.execute_group(command),
             Command::Host(command) => self.execute_host(command),
+            Command::Import(command) => self.execute_import(command),
             Command::Login(command) => self.execute_login(command),
             Command::Rebalance(command) => self.execute_rebalance(command),
             Command::Repository(command) => self.execute_repository(command),

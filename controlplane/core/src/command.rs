@@ -16,6 +16,7 @@ mod envelope;
 mod federation;
 mod group;
 mod host;
+mod import;
 mod key;
 mod login;
 mod pki;
@@ -44,6 +45,7 @@ pub use self::envelope::{DecodeCommandError, Envelope, RequestKey};
 pub use self::federation::{FederationCommand, PeerCommand, PeerRedemption};
 pub use self::group::GroupCommand;
 pub use self::host::{FailoverScope, HostCommand};
+pub use self::import::{ImportCommand, NewImport};
 pub use self::key::{KeyCommand, ResealedValue};
 pub use self::login::{FirstCredential, LoginCommand, LoginProof, NewLogin, NewUser};
 pub use self::pki::PkiCommand;
@@ -92,6 +94,7 @@ pub enum Command {
     Trash(TrashCommand),
     Site(SiteCommand),
     Blueprint(BlueprintCommand),
+    Import(ImportCommand),
 }
 
 novacron_protocol::impl_tagged!(Command);
@@ -135,6 +138,9 @@ impl Command {
         match self {
             Self::Vm(VmCommand::Create(vm) | VmCommand::Adopt { vm, .. }) => is_plain(&vm.spec),
             Self::Vm(VmCommand::SetSpec { spec, .. }) => is_plain(spec),
+            Self::Import(ImportCommand::Start { vms, .. }) => {
+                vms.iter().any(|new| is_plain(&new.vm.spec))
+            }
             Self::Federation(FederationCommand::Move(MoveCommand::Accept { offer, .. })) => {
                 is_plain(&offer.spec)
             }
@@ -211,7 +217,7 @@ impl Command {
                 | TrashCommand::Age(_),
             ) => Version::FIRST,
             Self::Site(_) => Version::FIRST,
-            Self::Federation(_) | Self::Blueprint(_) => Version::FEDERATION,
+            Self::Federation(_) | Self::Blueprint(_) | Self::Import(_) => Version::FEDERATION,
             Self::Audit(command) => command.version(),
             Self::Cluster(command) => command.version(),
             Self::Host(command) => command.version(),
@@ -245,7 +251,12 @@ macro_rules! impl_from {
     )*};
 }
 impl_from!(Cluster(ClusterCommand), Host(HostCommand), Vm(VmCommand), Blueprint(BlueprintCommand));
-impl_from!(Backup(BackupCommand), Key(KeyCommand), Rebalance(RebalanceCommand));
+impl_from!(
+    Backup(BackupCommand),
+    Key(KeyCommand),
+    Rebalance(RebalanceCommand),
+    Import(ImportCommand)
+);
 impl_from!(Repository(RepositoryCommand), Federation(FederationCommand), Trash(TrashCommand));
 impl_from!(Image(ImageCommand), Pki(PkiCommand), Login(LoginCommand), Operation(OperationCommand));
 

@@ -10,6 +10,7 @@ pub mod federation;
 pub mod host;
 pub mod identity;
 pub mod image;
+pub mod import;
 pub mod member;
 pub mod network;
 pub mod operation;
@@ -78,6 +79,8 @@ macro_rules! registry {
             Blueprint(blueprints: blueprint::StoredBlueprint),
             Deployment(deployments: blueprint::DeploymentSpec),
             GitSource(git_sources: blueprint::StoredGitSource),
+            ImportSource(import_sources: novacron_protocol::import::source::ImportSourceSpec),
+            ImportBatch(import_batches: novacron_protocol::import::batch::ImportBatchSpec),
         }
     };
 }
@@ -190,7 +193,8 @@ impl ResourceKind {
             Self::Site => AccessKind::Sites,
             Self::Blueprint | Self::Deployment | Self::GitSource => AccessKind::Blueprints,
             Self::Image => AccessKind::Images,
-            Self::Vm | Self::InstanceGroup => AccessKind::Vms,
+            Self::ImportSource => AccessKind::Imports,
+            Self::Vm | Self::InstanceGroup | Self::ImportBatch => AccessKind::Vms,
             Self::Reservation | Self::RecoveryPlan => AccessKind::Vms,
             Self::Operation => AccessKind::Operations,
             Self::Project => AccessKind::Projects,

@@ -17,6 +17,7 @@ pub(crate) mod encryption;
 pub mod group;
 mod host_authority;
 mod idempotency;
+mod import;
 mod network;
 mod peer;
 mod policy;
@@ -543,6 +544,7 @@ impl State {
                 .collect(),
             firewall: self.desired_firewall(host.meta.id),
             backups: self.desired_backups(host.meta.id),
+            import_sources: self.desired_sources(host),
             repositories: self
                 .repositories_on(host.meta.id)
                 .iter()

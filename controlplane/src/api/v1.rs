@@ -11,6 +11,7 @@ mod federation;
 mod host;
 mod identity;
 mod image;
+mod import;
 mod member;
 mod metrics;
 mod network;
@@ -77,6 +78,8 @@ pub(super) fn routes() -> RouteTable {
         backup::schedule::group(),
         blueprint::group(),
         blueprint::git::group(),
+        import::group(),
+        import::batch::group(),
         operation::group(),
         metrics::alert::group(),
         metrics::alert::silence::group(),

@@ -17,6 +17,7 @@ use novacron_protocol::ObjectId;
 use novacron_protocol::backup::keys::KeyScope;
 use novacron_protocol::backup::repository::RepositoryAccess;
 use novacron_protocol::identity::secret::{Sealed, SymmetricKey};
+use novacron_protocol::import::source::{SourceAccess, SourceSecret};
 use novacron_protocol::power::BmcPassword;
 use novacron_protocol::scheduling::cloud::{CloudCredentials, DesiredCloud};
 use novacron_protocol::storage::pool::{DesiredPassphrase, DesiredPool, PoolSecret};
@@ -165,6 +166,15 @@ impl Keyring {
         if let Some((project, sealed)) = cloud.sealed.take() {
             let plain = self.open_cached(SealPurpose::Project(&project), &sealed)?;
             cloud.credentials = Some(CloudCredentials(into_text(plain)?));
+        }
+        Ok(())
+    }
+
+    /// Decrypts the password or key of an import source for a host.
+    pub(crate) fn open_source(&self, access: &mut SourceAccess) -> Result<(), KeyringError> {
+        if let Some(sealed) = access.sealed.take() {
+            let plain = self.open_cached(SealPurpose::Project(&access.spec.project), &sealed)?;
+            access.secret = Some(SourceSecret(into_text(plain)?));
         }
         Ok(())
     }

@@ -23,6 +23,7 @@ pub mod ha;
 pub mod host;
 pub mod identity;
 pub mod image;
+pub mod import;
 pub mod member;
 pub mod metrics;
 pub mod migration;

@@ -89,6 +89,8 @@ pub enum AccessKind {
     Sites,
     /// Blueprints, their rollouts, and Git sources. `reveal` reads a blueprint's templates.
     Blueprints,
+    /// Import sources. `write` also imports their VMs, which stops them there.
+    Imports,
 }
 
 impl AccessKind {
@@ -121,6 +123,7 @@ impl AccessKind {
             | Self::Peers
             | Self::Trash
             | Self::Sites
+            | Self::Imports
             | Self::JoinTokens => &[Read, Write, Delete],
             Self::Operations | Self::Upgrades | Self::Ha | Self::Drills => &[Read, Write],
             Self::Events | Self::Audit | Self::Cluster | Self::Metrics => &[Read],

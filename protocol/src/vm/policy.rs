@@ -93,9 +93,6 @@ impl HaPolicy {
             Self::Recreate if !has_image => {
                 Some("is not supported for a VM without an image, such as an adopted VM")
             }
-            Self::Restart if !has_image && is_replicated => {
-                Some("`restart` of a VM without an image requires shared pools, not `replicate`")
-            }
             Self::Restore if is_replicated => {
                 Some("`restore` does not use a disk replica; use `restart` or remove `replicate`")
             }

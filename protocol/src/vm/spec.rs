@@ -43,7 +43,7 @@ sparse_struct! {
         /// Memory size, rounded up to whole MiB.
         pub memory: ByteCount,
         /// The image to boot from. It is required for a new VM, and only a rebuild changes it. A VM
-        /// adopted from an existing libvirt domain has no image, and boots from the first of its `disks`.
+        /// that was adopted or came from an import source has no image, and boots from the first of its `disks`.
         #[serde(default)]
         pub image: Option<ImageId>,
         /// Virtual size of the root disk. The default and minimum is the size of the image's disk.
@@ -326,7 +326,10 @@ impl VmSpec {
         if let Some(message) = self.on_disconnect.error() {
             errors.push("on_disconnect", message);
         }
-        if self.replicate.is_some() && self.image.is_none() {
+        // Unlike those of an imported VM, the disks of an adopted one are volumes.
+        let is_adopted =
+            self.image.is_none() && self.disks.first().is_none_or(|it| it.volume.is_some());
+        if self.replicate.is_some() && is_adopted {
             let message = "is not supported for adopted VMs, whose disks NovaCron does not manage";
             errors.push("replicate", message);
         }

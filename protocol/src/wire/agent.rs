@@ -111,6 +111,8 @@ impl HostReport {
         self.vms.iter().try_for_each(|vm| {
             check_text(&vm.reason)?;
             check_text(&vm.action_failure)?;
+            let import = vm.import.iter().flat_map(|it| [&it.error, &it.warning]);
+            import.flatten().try_for_each(|text| check_text(text))?;
             let restore_error = vm.restore.as_ref().and_then(|restore| restore.error.as_ref());
             check_count(
                 "error bytes",

@@ -86,6 +86,7 @@ authority! {
             | AuditProgress | AuditBlock | Federation | Upgrade | InjectFault | Maintenance | HostState | Domains | Adopt
             | Volume | Snapshots | Console | ConsoleTail | Screenshot | Guest | GuestAccess | Export | Migration
             | ProbeMigration | BackupFiles | BackupProgress | CopyProgress | Power | ShutDownHost | Relayed
-            | Forward | SiteQueue | Drives | FormatDrives | Journal | SystemUpdates | WaitingMachines => Nobody, "Nothing";
+            | Forward | SiteQueue | Drives | FormatDrives | Journal | SystemUpdates | WaitingMachines
+            | SourceVms => Nobody, "Nothing";
     }
 }

@@ -241,6 +241,8 @@ pub enum CallRequest {
     SystemUpdates,
     /// Asks a member for the machines that wait to be claimed. Only members may ask.
     WaitingMachines,
+    /// Asks an agent for the VMs of an import source.
+    SourceVms(Box<crate::import::source::SourceQuery>),
 }
 
 /// Whether a migration destination is ready to receive a VM.
@@ -349,6 +351,8 @@ pub enum CallResponse {
     SystemUpdates(Box<crate::host::system::SystemReport>),
     /// The response to [`CallRequest::WaitingMachines`].
     WaitingMachines(Vec<super::claim::WaitingMachine>),
+    /// The response to [`CallRequest::SourceVms`].
+    SourceVms(Box<crate::import::source::SourcePage>),
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -13,6 +13,8 @@ use crate::encoding::tagged::is_default;
 use crate::federation::migration::DesiredMove;
 use crate::federation::recovery::OwnershipClaim;
 use crate::identity::pki::TrustBundle;
+use crate::import::job::{DesiredImport, ObservedImport};
+use crate::import::source::SourceAccess;
 use crate::migration::{MigrationOutcome, MigrationRole};
 use crate::network::interface::HostInterface;
 use crate::network::security::DesiredFirewall;
@@ -100,6 +102,9 @@ pub struct DesiredVm {
     /// The backup that the disks come from, if `origin` is [`DiskOrigin::Backup`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<DesiredRestore>>,
+    /// The VM that the disks come from, if `origin` is [`DiskOrigin::Import`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<Box<DesiredImport>>,
     /// The disks to retain when the VM is removed from this host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention: DiskRetention,
@@ -212,6 +217,9 @@ pub struct DesiredSet {
     /// The repositories that the host's backups, restores and schedules use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repositories: Vec<RepositoryAccess>,
+    /// The sources from which VMs are being imported to this host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub import_sources: Vec<SourceAccess>,
     /// The schedules that select VMs on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<DesiredSchedule>,
@@ -361,6 +369,9 @@ pub struct ObservedVm {
     /// Progress of [`DesiredVm::rebuild`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild: Option<Box<RebuildProgress>>,
+    /// Progress of [`DesiredVm::import`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<Box<ObservedImport>>,
 }
 
 impl ObservedVm {
@@ -393,6 +404,7 @@ impl ObservedVm {
             health: None,
             next_image: None,
             rebuild: None,
+            import: None,
         }
     }
 }

@@ -18,6 +18,7 @@ use novacron_protocol::host::{HostSummary, HypervisorHealth};
 use novacron_protocol::identity::access::{AccessKind, PermissionRule, Verb};
 use novacron_protocol::identity::pki::TrustBundle;
 use novacron_protocol::identity::secret::SymmetricKey;
+use novacron_protocol::import::source::{SourceAccess, SourcePage, SourceQuery};
 use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
@@ -475,6 +476,7 @@ samples!(disk_origin: DiskOrigin {
     "replica": DiskOrigin::Replica => DiskOrigin::Replica,
     "backup": DiskOrigin::Backup => DiskOrigin::Backup,
     "recreated": DiskOrigin::Recreated => DiskOrigin::Recreated,
+    "import": DiskOrigin::Import => DiskOrigin::Import,
     "trash": DiskOrigin::Trash(..) => DiskOrigin::Trash(novacron_protocol::ObjectId::from_uuid(volume().id.as_uuid()), TrashUse::Replace),
 });
 
@@ -630,6 +632,11 @@ samples!(request: CallRequest {
     "drives": CallRequest::Drives => CallRequest::Drives,
     "system-updates": CallRequest::SystemUpdates => CallRequest::SystemUpdates,
     "waiting-machines": CallRequest::WaitingMachines => CallRequest::WaitingMachines,
+    "source-vms": CallRequest::SourceVms(_) => CallRequest::SourceVms(Box::new(SourceQuery {
+        access: SourceAccess { name: "old".parse().unwrap(), spec: Default::default(), secret: None, sealed: None },
+        wanted: vec!["db".to_owned()],
+        offset: 25,
+    })),
     "journal": CallRequest::Journal(_) => CallRequest::Journal(Box::new(novacron_protocol::wire::journal::JournalQuery {
         unit: Some("ssh".to_owned()),
         priority: 4,
@@ -831,6 +838,7 @@ samples!(response: CallResponse {
     "journal": CallResponse::Journal(_) => CallResponse::Journal(Box::default()),
     "system-updates": CallResponse::SystemUpdates(_) => CallResponse::SystemUpdates(Box::default()),
     "waiting-machines": CallResponse::WaitingMachines(_) => CallResponse::WaitingMachines(Vec::new()),
+    "source-vms": CallResponse::SourceVms(_) => CallResponse::SourceVms(Box::new(SourcePage { vms: Vec::new(), total: 3 })),
     "not-connected": CallResponse::NotConnected => CallResponse::NotConnected,
     "in-progress": CallResponse::InProgress => CallResponse::InProgress,
     "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),

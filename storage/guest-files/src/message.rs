@@ -1,13 +1,40 @@
 //! Messages between the worker and its client, in bincode.
 //!
-//! The client sends a [`ReaderDisk`], and then one query at a time.
+//! The client sends a [`WorkerTask`], and then, to read files, one query at a time.
 
 use std::io::{self, Read, Write};
 
 use bincode::{Decode, Encode};
 use novacron_protocol::backup::files::FileReply;
 
-/// The first message to a worker: the disk to open, and how to run its VM.
+/// The first message to a worker.
+#[derive(Debug, Encode, Decode)]
+pub(crate) enum WorkerTask {
+    Read(ReaderDisk),
+    Convert(Conversion),
+}
+
+/// A guest that is to get virtio drivers.
+#[derive(Debug, Clone, Encode, Decode)]
+pub struct Conversion {
+    /// The NBD URIs of its writable disks, in order.
+    pub disks: Vec<String>,
+    /// The NBD URI of the virtio-win CD.
+    pub drivers: Option<String>,
+    pub is_uefi: bool,
+    /// Whether KVM is known to work on this host. Otherwise the worker's VM is emulated.
+    pub uses_kvm: bool,
+}
+
+/// A worker's progress with a [`Conversion`].
+#[derive(Debug, Encode, Decode)]
+pub(crate) enum ConversionStage {
+    /// The disks are unchanged until here.
+    Writing,
+    Finished(Result<(), String>),
+}
+
+/// The disk whose files are read, and how to run the worker's VM.
 #[derive(Debug, Clone, Encode, Decode)]
 pub struct ReaderDisk {
     /// The path or NBD URI of a raw disk, which is never written to.

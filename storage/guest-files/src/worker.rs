@@ -13,10 +13,10 @@ use novacron_protocol::backup::files::{
 };
 use rustix::process::{Signal, getpid, kill_process};
 
-use crate::archive;
 use crate::guestfs::Appliance;
-use crate::message::{self, BLOCK_BYTES, FileError, ReaderDisk, WorkerMessage};
+use crate::message::{self, BLOCK_BYTES, FileError, ReaderDisk, WorkerMessage, WorkerTask};
 use crate::node::{Disk, Metadata, Node};
+use crate::{archive, convert};
 
 const DETAIL_BYTES_MAX: usize = 256;
 /// Time for an orderly exit after the client has left. A damaged file system can hang the VM.
@@ -27,7 +27,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// If there is no such client, or no temporary directory.
 pub fn run_worker() -> io::Result<()> {
-    let source: ReaderDisk = message::receive(&mut io::stdin())?;
+    let task: WorkerTask = message::receive(&mut io::stdin())?;
     let (queries_tx, queries_rx) = mpsc::channel::<FileQuery>();
     thread::Builder::new().spawn(move || {
         while message::receive(&mut io::stdin()).is_ok_and(|query| queries_tx.send(query).is_ok()) {
@@ -37,6 +37,13 @@ pub fn run_worker() -> io::Result<()> {
         // The exit handler of libguestfs would wait for the VM. Its recovery process kills QEMU.
         kill_process(getpid(), Signal::KILL)
     })?;
+    let source = match task {
+        WorkerTask::Read(source) => source,
+        // `/tmp` may be in memory, of which the worker has little.
+        WorkerTask::Convert(it) => {
+            return convert::serve(&it, tempfile::tempdir_in("/var/tmp")?.path());
+        }
+    };
     let scratch = tempfile::tempdir()?;
     let disk = open(source, scratch.path()).map_err(|error| FileError::Worker(error.to_string()));
     for query in queries_rx {

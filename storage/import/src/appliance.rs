@@ -12,9 +12,11 @@ pub mod vmx;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+pub use novacron_protocol::import::source::{ImportNote, NoteKind};
+
 pub use self::environment::OvfEnvironment;
 pub use self::hardware::{
-    DescriptorError, ImportNote, NoteKind, SourceDisk, SourceHardware, SourceNic,
+    DescriptorError, EMPTY_UEFI_VARIABLES, NEW_TPM, SourceDisk, SourceHardware, SourceNic,
 };
 pub use self::spec::{ImportChoices, SpecImages, SpecProblem};
 use crate::disk::TargetFormat;

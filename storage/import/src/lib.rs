@@ -2,7 +2,8 @@
 //!
 //! Create a [`Workspace`], [`fetch`] the source, and pass the file to [`disk::load`] or
 //! [`appliance::Appliance::load`]. All input is untrusted and is never modified. Intermediate files
-//! live until the workspace is dropped. [`export`] packs disks for other hypervisors.
+//! live until the workspace is dropped. [`export`] packs disks for other hypervisors, and [`source`]
+//! reads VMs from their servers.
 
 pub mod appliance;
 mod archive;
@@ -15,8 +16,10 @@ pub mod export;
 mod format;
 mod growing;
 mod qemu_img;
+pub mod source;
 pub mod vmdk;
 mod workspace;
+mod xml;
 
 pub use download::{fetch, is_url, stream};
 pub use error::{ImportError, ImportResult};

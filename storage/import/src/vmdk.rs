@@ -7,6 +7,10 @@ pub struct VmdkExtent<'a> {
     pub file: &'a str,
     /// Minimum length of the file in bytes; 0 for a sparse extent.
     pub len_min: u64,
+    /// Such as `VMFS` or `SESPARSE`.
+    pub kind: &'a str,
+    /// The bytes of the disk that the extent holds.
+    pub size: u64,
 }
 
 /// Why a descriptor is unusable. Callers prefix the message with the file's name.
@@ -37,17 +41,20 @@ pub fn extents(descriptor: &str) -> Result<Vec<VmdkExtent<'_>>, VmdkError> {
         let unsupported = || VmdkError::Extent(line.to_owned());
         let mut parts = line.split('"');
         let words: Vec<&str> = parts.next().unwrap_or_default().split_whitespace().collect();
-        let flat_sectors: u64 = match words[..] {
-            ["RW", sectors, "FLAT" | "VMFS"] => sectors.parse().map_err(|_| unsupported())?,
-            ["RW", _, "SPARSE" | "VMFSSPARSE" | "SESPARSE"] => 0,
+        let (sectors, kind, is_flat) = match words[..] {
+            ["RW", sectors, kind @ ("FLAT" | "VMFS")] => (sectors, kind, true),
+            ["RW", sectors, kind @ ("SPARSE" | "VMFSSPARSE" | "SESPARSE")] => {
+                (sectors, kind, false)
+            }
             // QEMU skips extents that it does not support, which would shift the data after them.
             ["RW" | "RDONLY" | "NOACCESS", ..] => return Err(unsupported()),
             _ => continue,
         };
         let file = parts.next().ok_or_else(unsupported)?;
         let offset = parts.next().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        let len_min = flat_sectors.saturating_add(offset).saturating_mul(512);
-        extents.push(VmdkExtent { file, len_min });
+        let sectors: u64 = sectors.parse().map_err(|_| unsupported())?;
+        let len_min = if is_flat { sectors.saturating_add(offset).saturating_mul(512) } else { 0 };
+        extents.push(VmdkExtent { file, len_min, kind, size: sectors.saturating_mul(512) });
     }
     Ok(extents)
 }

@@ -73,6 +73,7 @@ impl VmReconciler {
             forced_off: self.forced_off,
             addresses: self.addresses.known().to_vec(),
             restore: None,
+            import: None,
             disk_move: self.move_outcome().cloned().map(Box::new),
             missing_disks,
             health: (self.desired.spec.health.is_some() && state == VmState::Running)

@@ -161,7 +161,7 @@ impl Connection {
 
     /// Starts a transient domain, checks that it keeps running, and destroys it.
     pub(super) fn try_run(&self, xml: &str) -> CallResult<()> {
-        let domain = self.connect.create_domain_xml(xml, sys::VIR_DOMAIN_START_AUTODESTROY)?;
+        let domain = self.start_transient(xml)?;
         // A short wait is enough: if KVM is broken, the domain stops within its first instructions.
         std::thread::sleep(PROBE_DURATION);
         let state = domain.state();
@@ -170,6 +170,11 @@ impl Connection {
             (state, _) if state == DomainState::Running.into() => Ok(()),
             _ => Err(CallError::Refused("the KVM test guest stopped immediately".to_owned())),
         }
+    }
+
+    /// Starts a domain that libvirt destroys when this connection closes.
+    pub(super) fn start_transient(&self, xml: &str) -> CallResult<Domain> {
+        Ok(self.connect.create_domain_xml(xml, sys::VIR_DOMAIN_START_AUTODESTROY)?)
     }
 
     pub(super) fn domain_named(&self, name: &str) -> CallResult<Option<VmId>> {

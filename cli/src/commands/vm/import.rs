@@ -51,9 +51,9 @@ pub(crate) struct ImportVmArgs {
 }
 
 /// A source network, and a NIC on its replacement, or `None` to remove its NICs.
-type NetworkMapping = (String, Option<Nic>);
+pub(crate) type NetworkMapping = (String, Option<Nic>);
 
-fn parse_mapping(text: &str) -> Result<NetworkMapping, String> {
+pub(crate) fn parse_mapping(text: &str) -> Result<NetworkMapping, String> {
     let (source, target) = text.rsplit_once('=').ok_or("expected SOURCE=TARGET")?;
     let nic = parse_network(target)?.0.map(serde_json::from_value).transpose();
     Ok((source.to_owned(), nic.map_err(|error| error.to_string())?))

@@ -232,6 +232,7 @@ impl Transaction<'_> {
                     self.end_operation(id, cancelled);
                 }
             }
+            (OperationKind::ImportVm, Subject::Vm(vm)) => self.withdraw_import(vm),
             (OperationKind::DeleteVm, Subject::Vm(vm)) => {
                 self.end_operation(id, cancelled);
                 self.undo_deletion(vm, StartPolicy::LeaveStopped);

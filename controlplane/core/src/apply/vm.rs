@@ -14,6 +14,7 @@ mod report;
 mod spec;
 mod volume;
 
+use novacron_protocol::import::batch::ImportState;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
 use novacron_protocol::storage::image::ImageBoot;
@@ -88,7 +89,7 @@ impl Transaction<'_> {
     }
 
     /// Returns a number above those of all actions that a control-plane restore has forgotten.
-    fn first_unused_action(&self) -> u32 {
+    pub(crate) fn first_unused_action(&self) -> u32 {
         self.last_restore.filter(|_| !self.is_from_0_2).map_or(0, |restore| restore.attempts())
     }
 
@@ -155,6 +156,11 @@ impl Transaction<'_> {
         operation: OperationId,
         expected: Option<LogIndex>,
     ) -> ApplyResult {
+        let is_import = |vm: &Vm| vm.status.import.is_some();
+        if matches!(action, VmAction::Delete { .. }) && self.vm(id).is_some_and(is_import) {
+            self.admit(self.resources.vms.require_unchanged(id, expected)?, VmRequest::Delete)?;
+            return self.delete_import(id, operation);
+        }
         if matches!(action, VmAction::Delete { keep_disks: true, .. })
             && let Some(vm) = self.vm(id).filter(|vm| !vm.status.keeps_disks)
         {
@@ -341,8 +347,12 @@ impl Transaction<'_> {
         let vm = self.vm(id).filter(|vm| vm.status.host == Some(host_id));
         let vm = vm.ok_or_else(|| Rejection::not_found(format!("VM {id} on host {host_id}")))?;
         let message = format!("{vm} was set to {} by a local override", request.target);
-        if vm.accepts_override(request) && vm.status.preemption.is_some() {
-            let message = format!("{message}; it stays stopped because it was preempted");
+        let obstacle =
+            vm.status.preemption.as_ref().map(|_| "it stays stopped because it was preempted");
+        let obstacle =
+            obstacle.or(vm.status.import.as_ref().map(|_| "its import decides when it runs"));
+        if let Some(obstacle) = obstacle.filter(|_| vm.accepts_override(request)) {
+            let message = format!("{message}; {obstacle}");
             self.emit(EventKind::VmOverridden, ResourceId::Vm(id), message);
             // A new revision ends the override.
             self.touch(id);
@@ -394,6 +404,7 @@ impl Transaction<'_> {
     /// Removes a VM's record from the cluster state and releases its host resources and disk
     /// replicas.
     pub(crate) fn purge_vm(&mut self, id: VmId) {
+        self.end_import(id, ImportState::Cancelled);
         for deletion in self.queued_deletions(id) {
             self.end_operation(deletion, OperationStatus::Done);
         }

@@ -170,6 +170,12 @@ pub(crate) fn blocker(state: &State, vm: &Vm, host: &Host) -> Option<DrainAction
     if !host.is_connected() {
         return Some(DrainAction::Wait(format!("{host} is {}", host.status.connectivity)));
     }
+    // An import may wait for its cutover for weeks.
+    if vm.status.import.is_some() {
+        return Some(DrainAction::Blocked(
+            "it is being imported; cut it over or cancel it".to_owned(),
+        ));
+    }
     if let Some(refusal) = state.refusal(vm, VmRequest::Migrate) {
         // The drain waits by itself, so the hint for users does not apply.
         return waits(&format!("it {}", refusal.split(';').next().unwrap_or_default()));

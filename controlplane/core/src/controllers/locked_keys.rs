@@ -44,6 +44,8 @@ impl LockedKeys {
             state.served_vms(host.meta.id).iter().any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.leftovers.iter().any(|vm| self.are_needed_by(&vm.spec))
                 || host.status.pools.keys().any(is_locked)
+                || (state.desired_sources(host).iter().flat_map(|it| &it.sealed))
+                    .any(|sealed| self.0.contains(&sealed.key))
                 || state.storage_master_key().is_some_and(|it| self.0.contains(&it.key))
                     && state.desired_set(host.meta.id).is_some_and(|it| it.encryption.is_some())
                 || host.status.site.iter().flat_map(|site| &site.peers).any(has_locked_bmc)

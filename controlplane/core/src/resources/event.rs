@@ -364,6 +364,12 @@ pub enum EventKind {
     /// Fetching or applying a branch began to fail.
     #[strum(to_string = "git-source.failed")]
     GitSourceFailed,
+    /// A step was requested for the VMs of an import batch, or one of them was imported.
+    #[strum(to_string = "import.changed")]
+    ImportChanged,
+    /// The copy, boot test or cutover of an imported VM failed.
+    #[strum(to_string = "import.failed")]
+    ImportFailed,
     /// A backup passed a boot test.
     #[strum(to_string = "backup.boot-test-passed")]
     BootTestPassed,

@@ -207,6 +207,7 @@ pub enum OperationKind {
     MoveVolume,
     RecoverVm,
     RebuildVm,
+    ImportVm,
 }
 
 /// Status of an operation, in lifecycle order.
@@ -239,6 +240,8 @@ impl OperationKind {
             Self::DrainHost | Self::RestoreVm | Self::MoveVolume => DRAIN_TIMEOUT,
             // The site may be offline, and finishes by itself.
             Self::RebuildVm => PROCEDURE_TIMEOUT,
+            // A user chooses the time of the cutover.
+            Self::ImportVm => PROCEDURE_TIMEOUT,
             Self::Upgrade
             | Self::RebootHosts
             | Self::UpdateHosts

@@ -19,6 +19,7 @@ use novacron_protocol::encoding::tagged::is_default;
 use novacron_protocol::federation::recovery::OwnershipClaim;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::identity::project::unless_default;
+use novacron_protocol::import::job::{DesiredImport, ObservedImport};
 use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::network::NetworkPort;
@@ -312,6 +313,9 @@ pub struct StoredVmStatus {
     /// The restore in progress. It is set exactly if `origin` is `Backup`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<DesiredRestore>>,
+    /// The import that brings the VM's disks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub import: Option<Box<DesiredImport>>,
     /// Whether deleting the VM keeps its disks; see [`DiskRetention::All`].
     pub keeps_disks: bool,
     /// See [`DesiredVm::trash`]. Set only while the VM is being deleted.
@@ -443,6 +447,7 @@ impl Default for StoredVmStatus {
             disk_ids: DiskIds::default(),
             recovers_disks: false,
             restore: None,
+            import: None,
             keeps_disks: false,
             trash: None,
             is_stale_copy: false,
@@ -483,6 +488,8 @@ pub struct VmReport {
     pub addresses: Vec<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<ObservedRestore>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<Box<ObservedImport>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_disks: Vec<Name>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -510,6 +517,7 @@ impl VmReport {
             snapshots: report.snapshots,
             addresses: report.addresses.clone(),
             restore: report.restore.clone(),
+            import: report.import.clone(),
             missing_disks: report.missing_disks.clone(),
             health: report.health.clone().map(Box::new),
             next_image: report.next_image.clone(),
@@ -689,6 +697,7 @@ impl Vm {
             DiskOrigin::Image
             | DiskOrigin::Replica
             | DiskOrigin::Backup
+            | DiskOrigin::Import
             | DiskOrigin::Recreated
             | DiskOrigin::Trash(..) => None,
         }
@@ -856,6 +865,7 @@ impl Vm {
             disks_created: self.status.disks_created,
             disk_ids: self.status.disk_ids.clone(),
             restore: self.status.restore.clone(),
+            import: self.status.import.clone(),
             ports: self.status.ports.clone(),
             migrates_to_replica: false,
             cluster_move: None,

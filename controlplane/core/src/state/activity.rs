@@ -115,6 +115,9 @@ impl State {
                 vm.status.rebuild.is_some(),
                 "is being rebuilt; wait for the end, or cancel the operation",
             ),
+            A::Importing => {
+                when(vm.status.import.is_some(), "is being imported; see `novacron import list`")
+            }
             A::Restoring if vm.trash_source().is_some() => {
                 Some("is being restored from the trash; wait for the end".to_owned())
             }

@@ -75,6 +75,7 @@ references! {
         Image: Refuse if |vm, image| has_data(vm) && (uses_image(&vm.spec, image) || host_needs(vm, image) || snapshots_need(vm, image)),
         Network: Refuse if |vm, network| has_port_on(vm, network) || snapshots_need(vm, network),
         Pool: Refuse if has_disks_in,
+        ImportSource: Refuse if |vm, source| vm.status.import.as_ref().is_some_and(|it| it.source == *source.name),
         SchedulingPolicy: Refuse if |vm, policy| uses_policy(&vm.spec, policy),
     }
     InstanceGroup(instance_groups) {
@@ -122,6 +123,13 @@ references! {
             let settings = &source.spec.settings;
             settings.secret.as_ref().is_some_and(|name| secret.is(&settings.project, name))
         },
+    }
+    ImportSource(import_sources) {
+        Project: Refuse if |source, project| source.spec.project == *project.name,
+        Secret: Refuse if |source, secret| {
+            source.spec.secret.as_ref().is_some_and(|name| secret.is(&source.spec.project, name))
+        },
+        Site: Refuse if |source, site| source.spec.site == *site.name,
     }
     Receiver(receivers) {
         Secret: Refuse if |receiver, secret| {

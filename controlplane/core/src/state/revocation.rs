@@ -80,6 +80,8 @@ impl State {
                 && token.uses_left() > 0
                 && !token.is_expired(now)
         });
+        let sources =
+            self.resources.import_sources.iter().filter(|it| it.spec.site.as_str() == site);
         let has_held = |vm: &&Vm| {
             vm.status.has_been_on(id)
                 || vm.status.replicas.on(id).is_some()
@@ -89,6 +91,7 @@ impl State {
             .chain(pools.filter(|it| it.is_shared()).map(|it| ResourceId::Pool(it.meta.id)))
             .chain(peers.filter(|it| it.bmc.is_some()).map(|it| ResourceId::Host(it.id)))
             .chain(self.credentials_of(host).map(|it| ResourceId::Secret(it.meta.id)))
+            .chain(sources.filter_map(|it| self.source_secret(it)).map(ResourceId::Secret))
             .chain(credentials.map(|it| ResourceId::SiteCredential(it.meta.id)))
             .chain(tokens.map(|it| ResourceId::Token(it.meta.id)))
             .chain(self.vms().filter(has_held).map(|it| ResourceId::Vm(it.meta.id)))

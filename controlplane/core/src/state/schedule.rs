@@ -32,6 +32,7 @@ impl Schedule {
         vm.meta.project == self.meta.project
             && !matches!(purpose, Some(RestorePurpose::BootTest(_)))
             && vm.status.target != TargetState::Absent
+            && vm.status.import.is_none()
             && self.spec.settings.selects(&vm.meta.labels)
     }
 }

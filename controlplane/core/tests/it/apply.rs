@@ -10,6 +10,7 @@ mod drills;
 mod host_choice;
 mod host_devices;
 mod host_labels;
+mod imports;
 mod keys;
 mod logins;
 mod lost_hosts;

@@ -5,9 +5,11 @@
 
 use novacron_api::resource::{KindInfo, ResourceMeta, ResourceVerb};
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::{Manifest, PeerCommand};
+use novacron_controlplane_core::command::{ImportCommand, Manifest, PeerCommand};
 use novacron_controlplane_core::resources::cluster::drill::DrillSpec;
 use novacron_protocol::federation::peer::PeerContact;
+use novacron_protocol::import::batch::ImportBatchSpec;
+use novacron_protocol::import::source::ImportSourceSpec;
 use novacron_protocol::{ClusterId, ObjectId};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -72,6 +74,17 @@ impl KindCheck<'_> {
                 "peer" => record_peer(member, &format!("far-{name}")),
                 "backup" => _ = member.failed_backup("default", name),
                 "drill" => record_drill(member, &format!("isolated-{name}")),
+                "import-source" => {
+                    let secret = format!("password-{name}");
+                    member
+                        .post("/secrets", json!({ "name": secret, "spec": { "value": "x" } }))
+                        .expect(201);
+                    self.create(
+                        name,
+                        &json!({ "address": "vcenter.example.com", "secret": secret }),
+                    );
+                }
+                "import-batch" => record_batch(member, name),
                 "host" => _ = member.host(name),
                 "volume" => _ = member.volume(name, member.host(&format!("storage-{name}"))),
                 "image" => self.create(name, &json!({ "manifest": member.upload_image(name) })),
@@ -154,6 +167,7 @@ impl KindCheck<'_> {
             "operation",
             "schedule",
             "instance-group",
+            "import-batch",
             "recovery-plan",
             "reservation",
             "security-group",
@@ -229,6 +243,20 @@ fn record_peer(member: &TestMember, name: &str) {
 }
 
 /// Stores a finished drill, after checking that the API refuses it, because drills are disabled.
+/// A batch with VMs would need a host that reaches a source.
+fn record_batch(member: &TestMember, name: &str) {
+    let (source, id) = (format!("for-{name}"), || ObjectId::from_uuid(Uuid::now_v7()));
+    let spec: ImportBatchSpec =
+        serde_json::from_value(json!({ "source": source, "vms": [] })).unwrap();
+    member.propose(Command::create(Manifest::new(
+        id(),
+        spec.source.clone(),
+        ImportSourceSpec::default(),
+    )));
+    let batch = Box::new(Manifest::new(id(), name.parse().unwrap(), spec));
+    member.propose(Command::from(ImportCommand::Start { batch, vms: Vec::new() }));
+}
+
 fn record_drill(member: &TestMember, host: &str) {
     member.host(host);
     let request = json!({

@@ -250,6 +250,7 @@ pub(super) fn desired_set() -> DesiredSet {
         disk_move: None,
         next_image: None,
         rebuild: None,
+        import: None,
         restore: None,
         pin: Some(pin()),
         revision: Generation(5),
@@ -329,6 +330,7 @@ pub(super) fn observed(state: VmState, reason: &str) -> ObservedVm {
         health: None,
         next_image: None,
         rebuild: None,
+        import: None,
         restore: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }

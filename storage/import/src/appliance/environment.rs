@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use crate::xml::escape;
+
 const NAMESPACE: &str = "http://schemas.dmtf.org/ovf/environment/1";
 
 /// The properties of an appliance.
@@ -31,13 +33,4 @@ impl OvfEnvironment {
         text += "  </PropertySection>\n</Environment>\n";
         novacron_iso9660::image("OVF ENV", &[("ovf-env.xml", text.as_bytes())])
     }
-}
-
-/// Escapes the value of an attribute, in which a parser would turn a line break into a space.
-fn escape(text: &str) -> String {
-    let escape = |c: char| match c {
-        '&' | '<' | '>' | '"' | '\t' | '\n' | '\r' => format!("&#{};", u32::from(c)),
-        _ => c.to_string(),
-    };
-    text.chars().map(escape).collect()
 }

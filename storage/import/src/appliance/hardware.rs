@@ -1,8 +1,8 @@
 //! The hardware of a VM on another hypervisor, independent of the descriptor format.
 
-use std::fmt;
 use std::str::FromStr;
 
+use novacron_protocol::import::source::{ImportNote, NoteKind};
 use novacron_protocol::limits::{DISKS_MAX, TEXT_LEN_MAX};
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::storage::pool::DiskCache;
@@ -13,6 +13,13 @@ use novacron_protocol::vm::{
 use novacron_protocol::{ByteCount, VcpuCount};
 
 use super::OvfEnvironment;
+
+/// The note for a VM that loses its UEFI variables.
+pub const EMPTY_UEFI_VARIABLES: &str =
+    "the UEFI variables start empty, without the guest's boot entries and keys";
+/// The note for a VM that loses the state of its TPM.
+pub const NEW_TPM: &str =
+    "the TPM is a new TPM 2.0, so an encrypted guest asks for its recovery key";
 
 /// The hardware that a descriptor describes.
 #[derive(Debug, PartialEq, Eq)]
@@ -53,32 +60,6 @@ pub struct SourceNic {
     pub connected: bool,
     /// The device, without a network.
     pub device: Nic,
-}
-
-/// A difference between a VM and its import.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ImportNote {
-    pub kind: NoteKind,
-    pub text: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NoteKind {
-    /// The VM cannot be imported.
-    Blocked,
-    Changed,
-    Dropped,
-}
-
-impl fmt::Display for ImportNote {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let label = match self.kind {
-            NoteKind::Blocked => "blocks the import",
-            NoteKind::Changed => "changed",
-            NoteKind::Dropped => "not imported",
-        };
-        write!(f, "{label}: {}", self.text)
-    }
 }
 
 /// Why a descriptor is unusable. Callers prefix the message with the file's name.
@@ -141,12 +122,12 @@ impl SourceHardware {
 
     pub(super) fn use_uefi(&mut self, secure_boot: bool) {
         (self.spec.firmware, self.spec.secure_boot) = (Firmware::Uefi, Some(secure_boot));
-        self.change("the UEFI variables start empty, without the guest's boot entries and keys");
+        self.change(EMPTY_UEFI_VARIABLES);
     }
 
     pub(super) fn add_tpm(&mut self) {
         self.spec.tpm = Some(true);
-        self.change("the TPM is a new TPM 2.0, so an encrypted guest asks for its recovery key");
+        self.change(NEW_TPM);
     }
 
     /// VMware writes 0 for a topology that it chooses at power-on.
@@ -215,7 +196,7 @@ impl SourceHardware {
     }
 
     /// Blocks the import of a VM that has nothing to boot from, or too many disks.
-    pub(super) fn check_disks(&mut self) {
+    pub(crate) fn check_disks(&mut self) {
         if self.disks.get(self.boot_disk).is_none_or(|disk| disk.file.is_none()) {
             self.block("it has no boot disk");
         } else if self.disks.len() > DISKS_MAX + 1 {

@@ -23,7 +23,14 @@ struct VmxSettings(BTreeMap<String, String>);
 /// # Errors
 /// If the file is encrypted, or a size, address or disk file name is unusable.
 pub fn parse(text: &str) -> Result<SourceHardware, DescriptorError> {
-    let mut vmx = VmxSettings(text.lines().filter_map(parse_line).collect());
+    from_settings(text.lines().filter_map(parse_line).collect())
+}
+
+/// Like [`parse`], for settings whose keys are in lower case.
+pub(crate) fn from_settings(
+    settings: BTreeMap<String, String>,
+) -> Result<SourceHardware, DescriptorError> {
+    let mut vmx = VmxSettings(settings);
     if vmx.take("encryption.keysafe").is_some() && !vmx.0.contains_key("memsize") {
         return Err(DescriptorError::Unsupported("encryption"));
     }

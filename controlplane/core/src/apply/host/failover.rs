@@ -125,6 +125,7 @@ impl Transaction<'_> {
         self.cancel_move(id, "the host of the VM is lost");
         self.cancel_queue(id, "the host of the VM is lost");
         self.fail_backups_of(id, "the host of the VM is lost");
+        let is_given_up = self.abandon_import(id, "the host of the VM is lost");
         // On shared storage, a root disk that has passed its check follows the VM.
         let has_passed = self.vm(id).is_some_and(|vm| {
             vm.rebuild_phase() == Some(&RebuildPhase::Committing) && self.are_disks_shared(vm)
@@ -205,6 +206,9 @@ impl Transaction<'_> {
         }
         self.add_leftover(from, leftover, target);
         self.touch_replica_hosts(id);
+        if is_given_up {
+            self.purge_vm(id);
+        }
     }
 
     /// Ends any migration of a VM whose own host may not have its disks. Tells the other host in the
@@ -243,7 +247,7 @@ impl Transaction<'_> {
         // copy by hand, the agent must stop that copy, so that the VM does not run twice.
         leftover.spec.on_drift = OnDrift::Reconcile;
         leftover.disk_move = None;
-        (leftover.next_image, leftover.rebuild) = (None, None);
+        (leftover.next_image, leftover.rebuild, leftover.import) = (None, None, None);
         leftover.disks_created = false;
         if target == TargetState::Absent {
             strip_for_removal(&mut leftover);

@@ -510,6 +510,7 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn import_vm(&mut self, host_id: HostId, held: &DesiredVm) {
+        self.resync_batch_entry(held);
         let before = self.resources.vms.remove(held.id);
         if let Some(vm) = &before {
             vm.hosts().for_each(|host| self.leave_host(host, vm.usage()));
@@ -562,6 +563,7 @@ impl Transaction<'_> {
             disks_created: held.disks_created,
             disk_ids: held.disk_ids.clone(),
             restore: held.restore.clone(),
+            import: held.import.clone(),
             ports: held.ports.clone(),
             is_stale_copy: held.target == TargetState::Absent
                 && held.retention != DiskRetention::Volumes,

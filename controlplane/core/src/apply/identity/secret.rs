@@ -29,6 +29,7 @@ impl Lifecycle for SecretSpec {
         for host in hosts {
             tx.touch_host(host);
         }
+        tx.resend_sources_with(old.meta.id);
         Ok(tx.replace(old, new, format!("{old} updated")))
     }
 }

@@ -2,12 +2,15 @@
 
 use novacron_protocol::cluster::upgrade::{Upgrade, UpgradeNodeState, UpgradePhase};
 use novacron_protocol::identity::pki::CaPhase;
+use novacron_protocol::import::batch::ImportState;
+use novacron_protocol::import::job::ObservedImport;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::vm::rebuild::RebuildPhase;
 use novacron_protocol::wire::desired::ObservedVm;
 
 use crate::constraints::{self, drain};
 use crate::outcome::Rejection;
+use crate::resources::import::BatchEntry;
 use crate::resources::member::MemberRole;
 use crate::resources::operation::{Operation, OperationKind, OperationSpec, OperationSubject};
 use crate::resources::vm::{ObservedState, Vm};
@@ -97,6 +100,9 @@ impl State {
             }
             (Kind::RebuildVm, _) => {
                 "Unless the new guest has passed its check, the VM keeps or gets back its root disk."
+            }
+            (Kind::ImportVm, _) => {
+                "Unless the cutover has succeeded, the copy is deleted and the VM stays on its source."
             }
             (Kind::TestBackup | Kind::TestFailover, _) => "The test stops and its VMs are deleted.",
             (Kind::DrainHost | Kind::Rebalance, _) => {
@@ -202,6 +208,11 @@ impl State {
         })
     }
 
+    /// Describes how far the import of `vm` is.
+    pub fn import_step_of(&self, vm: &Vm) -> OperationStep {
+        self.vm_step(OperationKind::ImportVm, vm)
+    }
+
     fn vm_step(&self, kind: OperationKind, vm: &Vm) -> OperationStep {
         let Some(host) = self.host_of(vm) else {
             let detail = match self.victims_of(vm.meta.id).next() {
@@ -243,6 +254,9 @@ impl State {
                 ..step("restoring", format!("on {host}: {progress}"))
             };
         }
+        if let Some(entry) = self.batch_entry(vm).filter(|_| host.is_connected()) {
+            return import_step(entry, vm.import_progress());
+        }
         if kind == OperationKind::RebuildVm && host.is_connected() {
             return rebuild_step(vm.rebuild_phase(), &host.to_string());
         }
@@ -265,6 +279,19 @@ impl State {
         };
         step("applying", detail)
     }
+}
+
+fn import_step(entry: &BatchEntry, seen: Option<&ObservedImport>) -> OperationStep {
+    let is_copying = matches!(entry.state, ImportState::Copying | ImportState::CuttingOver);
+    let detail = match seen.and_then(|seen| seen.error.as_ref()).filter(|_| entry.is_working()) {
+        Some(error) => format!("retrying: {error}"),
+        None if !entry.is_working() && !entry.pending.is_empty() => {
+            "waiting for other VMs of the batch".to_owned()
+        }
+        None => entry.error.clone().unwrap_or_default(),
+    };
+    let percent = seen.map(|seen| seen.percent).filter(|_| is_copying);
+    OperationStep { percent, ..step(&entry.state, detail) }
 }
 
 fn rebuild_step(phase: Option<&RebuildPhase>, host: &str) -> OperationStep {

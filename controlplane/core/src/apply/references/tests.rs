@@ -5,6 +5,7 @@ use novacron_protocol::federation::recovery::{PlanVm, RecoveryPlanSpec};
 use novacron_protocol::identity::access::TokenScope;
 use novacron_protocol::identity::project::ProjectSpec;
 use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::import::source::ImportSourceSpec;
 use novacron_protocol::network::NetworkPort;
 use novacron_protocol::network::mac::MacAddress;
 use novacron_protocol::scheduling::cloud::SecretRef;
@@ -73,6 +74,12 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
         PeerClusterSpec { projects: [x.clone()].into(), role: x.clone(), accept_migrations: false };
     match kind {
         K::Vm => put(state, vm, |status| {
+            // An import forbids a rename.
+            status.import = (to == K::ImportSource).then(|| decode(json!({
+                "id": ID, "batch": ID, "source": "x", "source_id": "1", "source_name": "x", "disks": [],
+                "converts": false, "boot_test": {}, "shutdown_timeout": 1, "force_off": false,
+                "order": { "number": 0, "step": "Wait" },
+            })));
             status.ports.push(NetworkPort {
                 slot: 0,
                 network: parse(ID),
@@ -220,6 +227,11 @@ fn add(state: &mut State, kind: ResourceKind, to: ResourceKind) -> ResourceId {
             let project = if to == K::Project { "x" } else { "default" };
             let settings = decode(json!({ "project": project, "secret": "x" }));
             put(state, StoredGitSource { settings, user: parse(ID) }, |_| {})
+        }
+        K::ImportSource => {
+            let project = if to == K::Project { "x" } else { "default" };
+            let spec = json!({ "project": project, "secret": "x", "site": "x" });
+            put(state, decode::<ImportSourceSpec>(spec), |()| {})
         }
         K::Peer => put(state, grant, |_| {}),
         K::PeerToken => {

@@ -66,7 +66,7 @@ impl Transaction<'_> {
         }
         self.release_memory(report.id);
         self.observe_rebuild(report.id);
-        if is_current && !self.observe_restore(report) {
+        if is_current && !self.observe_import(report) && !self.observe_restore(report) {
             self.finish_reported_work(report);
         }
     }

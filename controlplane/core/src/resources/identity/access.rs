@@ -34,7 +34,8 @@ impl Spec for RoleSpec {
     fn version(&self) -> Version {
         let mut kinds = self.rules.iter().flat_map(|rule| &rule.kinds);
         let is_new = kinds.any(|kind| {
-            matches!(kind, AccessKind::Peers | AccessKind::Sites | AccessKind::Blueprints)
+            use AccessKind::{Blueprints, Imports, Peers, Sites};
+            matches!(kind, Peers | Sites | Blueprints | Imports)
         });
         if is_new { Version::FEDERATION } else { Self::SINCE }
     }

@@ -25,6 +25,8 @@ pub enum VmActivity {
     AwaitingCleanup,
     /// The root disk is being replaced by one from an image, and the guest must pass its check.
     Rebuilding,
+    /// The disks are coming from another hypervisor, where the guest runs until the cutover.
+    Importing,
     /// A restore replaces the disks, or a boot test runs.
     Restoring,
     /// A restore in place may replace the disks at any moment.
@@ -157,6 +159,10 @@ pub const fn admit(activity: VmActivity, request: VmRequest) -> Admission {
             KeepPowerState => NoOp,
             ForceStop => Cancel,
             Rename | PlaceReplica => Allow,
+            _ => Refuse,
+        },
+        Importing => match request {
+            Delete => Cancel,
             _ => Refuse,
         },
         Restoring => match request {

@@ -1,10 +1,12 @@
 //! A sample of each command.
 
+use novacron_controlplane_core::command::ImportCommand;
 use novacron_controlplane_core::command::{
     BlueprintCommand, RolloutStep, SiteCommand, TrashCommand,
 };
 use novacron_protocol::backup::keys::SiteTag;
 use novacron_protocol::identity::secret::Sealed;
+use novacron_protocol::import::batch::ImportAction;
 use novacron_protocol::storage::missing::DiskSource;
 
 use super::*;
@@ -403,6 +405,8 @@ samples!(commands: Command {
         FederationCommand::Reservation(ReservationCommand::Expire).into(),
     "rebuild": Command::Vm(VmCommand::Rebuild { .. }) =>
         VmCommand::Rebuild { vm: vm(1), image: image(), operation: operation(2), expected: None }.into(),
+    "import-batch": Command::Import(_) =>
+        ImportCommand::Steer { batch: ObjectId::from_uuid(id(3)), action: ImportAction::Cutover, vms: vec![name("db")] }.into(),
     "blueprint": Command::Blueprint(_) =>
         BlueprintCommand::Rollout { blueprint: ObjectId::from_uuid(id(3)), expected: LogIndex(7), step: RolloutStep::NextWave }.into(),
 });

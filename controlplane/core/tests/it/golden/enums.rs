@@ -114,6 +114,7 @@ samples!(operation_kinds: OperationKind {
     "move-volume": OperationKind::MoveVolume => OperationKind::MoveVolume,
     "recover-vm": OperationKind::RecoverVm => OperationKind::RecoverVm,
     "rebuild-vm": OperationKind::RebuildVm => OperationKind::RebuildVm,
+    "import-vm": OperationKind::ImportVm => OperationKind::ImportVm,
 });
 
 samples!(operation_statuses: OperationStatus {
@@ -261,4 +262,6 @@ samples!(event_kinds: EventKind {
     "blueprint.drifted": EventKind::BlueprintDrifted => EventKind::BlueprintDrifted,
     "git-source.applied": EventKind::GitSourceApplied => EventKind::GitSourceApplied,
     "git-source.failed": EventKind::GitSourceFailed => EventKind::GitSourceFailed,
+    "import.changed": EventKind::ImportChanged => EventKind::ImportChanged,
+    "import.failed": EventKind::ImportFailed => EventKind::ImportFailed,
 });

@@ -24,6 +24,7 @@ use novacron_protocol::federation::migration::ClusterMigrationPhase;
 use novacron_protocol::federation::recovery::RecoveryState;
 use novacron_protocol::group::{InstanceGroupSpec, InstanceHealth};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::import::batch::ImportState;
 use novacron_protocol::metrics::alert::{AlertSeverity, ReceiverSpec};
 use novacron_protocol::network::security::SecurityGroupSpec;
 use novacron_protocol::storage::encryption::VmEncryption;
@@ -82,6 +83,7 @@ impl Collector for MemberCollector {
         schedule_metrics(&mut out, &self.0)?;
         blueprint_metrics(&mut out, &self.0)?;
         security_group_metrics(&mut out, &self.0)?;
+        import_metrics(&mut out, &self.0)?;
         alert_metrics(&mut out, &self.0)?;
         rebalance_metrics(&mut out, &self.0)?;
         drill_metrics(&mut out, &self.0)?;
@@ -433,6 +435,16 @@ fn blueprint_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result
         "1 if the last sync of a Git `source` has failed",
         failing,
     )
+}
+
+fn import_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let counts = ImportState::VARIANTS.iter().map(|wanted| {
+        let entries = state.import_batches().flat_map(|batch| &batch.status.entries);
+        let count = entries.filter(|entry| entry.state == *wanted).count();
+        ([("state", wanted.to_string())], ConstGauge::new(count as u64))
+    });
+    out.family("novacron_import_vms", "VMs of import batches, by `state`", counts)
 }
 
 fn security_group_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {

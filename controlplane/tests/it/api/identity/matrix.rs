@@ -48,7 +48,10 @@ fn permission_matrix() {
                 // These routes need a cluster-wide role. Only such users have rights in `default`.
                 let is_cluster_wide = matches!(route.as_str(), "/audit/export" | "/audit/verify");
                 let project = if is_cluster_wide { "default" } else { "shop" };
-                let allowed = member.can(token, verb, kind, project);
+                // A batch also acts on its source.
+                let uses_source = *method == "POST" && route.starts_with("/import-batches");
+                let allowed = member.can(token, verb, kind, project)
+                    && (!uses_source || member.can(token, "write", "imports", "default"));
                 assert_eq!(*cell == 'Y', allowed, "can-i differs: {method} {route}: {cells:?}");
             }
             table.extend([*cell, ' ']);

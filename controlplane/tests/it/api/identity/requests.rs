@@ -105,6 +105,10 @@ fn body(member: &TestMember, route: &str, targets: &Targets<'_>) -> Option<Value
         "/vms/{vm}/rebuild" => json!({ "image": targets.image }),
         "/blueprints/{blueprint}" => manifest(json!({ "files": { "empty.yaml.j2": "" } })),
         "/git-sources/{git-source}" => manifest(json!({ "url": "https://git.example.com/shops" })),
+        "/import-sources/{import-source}" => {
+            manifest(json!({ "address": "sample", "secret": "sample" }))
+        }
+        "/import-batches/{import-batch}/steer" => json!({ "action": "copy" }),
         "/vms/{vm}/exec" => json!({ "program": "true" }),
         "/vms/{vm}/file" => json!({ "path": "/tmp/sample", "data": "" }),
         "/images" | "/images/{image}" => manifest(json!({ "manifest": targets.image })),
