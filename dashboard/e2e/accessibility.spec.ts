@@ -10,10 +10,9 @@ const vm = { project: "default", name: "accessible" };
 // The type makes a new page a compile error until it is listed here.
 // A backup has a generated name, so backups/catalog.spec.ts checks its page.
 // networks.spec.ts and blueprints.spec.ts check the pages of what they create.
-const PAGES: Record<
-  Exclude<keyof typeof paths, "login" | "backup" | "network" | "blueprint"> | "notFound",
-  string
-> = {
+// An import batch needs another hypervisor, which the fleet lacks.
+type Unlisted = "login" | "backup" | "network" | "blueprint" | "importBatch";
+const PAGES: Record<Exclude<keyof typeof paths, Unlisted> | "notFound", string> = {
   overview: paths.overview(),
   vms: paths.vms(),
   vmCreate: paths.vmCreate(),
@@ -26,6 +25,8 @@ const PAGES: Record<
   schedule: paths.schedule(vm),
   scheduleEdit: paths.scheduleEdit(vm),
   images: paths.images(),
+  imports: paths.imports(),
+  importCreate: paths.importCreate(),
   pools: paths.pools(),
   networks: paths.networks(),
   volumes: paths.volumes(),

@@ -16,6 +16,8 @@ const TOPICS: Record<string, string[]> = {
   "host-groups": ["host-group", "host", "vm"],
   hosts: ["host", "host-group", "vm", "operation"],
   images: ["image", "operation"],
+  "import-batches": ["import-batch", "vm"],
+  "import-sources": ["import-source"],
   "instance-groups": ["instance-group", "vm", "host"],
   logins: ["login", "user"],
   members: ["member", "cluster"],
