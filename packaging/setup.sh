@@ -36,10 +36,12 @@ LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-cli
      libguestfs0"
 TEST="curl e2fsprogs fdisk git gpg gpg-agent tpm2-tools mtools ntfs-3g python3-venv xfsprogs
       bzip2 xz-utils zip zstd openssh-client openvswitch-switch util-linux-extra age dpkg-repack libfaketime fakeroot minisign
-      ipmitool nut-client nut-server openipmi openssl slapd ldap-utils squid-openssl"
+      ipmitool nut-client nut-server openipmi openssl slapd ldap-utils squid-openssl
+      openssh-server syslinux"
 STORAGE_SERVERS="nfs-ganesha nfs-ganesha-vfs ceph-common ceph-mgr ceph-mon ceph-osd"
 HOSTS="$STORAGE_SERVERS dpkg-dev ipxe minisign mmdebstrap mtools nbdkit nut-server openipmi openssh-client python3-pytest squid-openssl syslinux tgt"
-INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra fence-agents lvm2 openssh-server pebble rsyslog samba-ad-dc samba-ad-provision"
+INTEGRATIONS="$STORAGE_SERVERS qemu-block-extra fence-agents lvm2 pebble rsyslog samba-ad-dc samba-ad-provision
+              golang-go golang-github-vmware-govmomi-dev virt-v2v mmdebstrap grub-pc-bin"
 BROWSER_TESTS="fonts-dejavu-core mtools syslinux"
 CHECK="systemd"
 PACKAGE="dpkg-dev"

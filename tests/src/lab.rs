@@ -41,6 +41,7 @@ pub mod privilege;
 pub mod process;
 mod reaper;
 pub mod shop;
+pub mod source_host;
 pub mod teardown;
 pub mod testing;
 pub mod two_uplinks;

@@ -15,4 +15,5 @@ mod model;
 mod names;
 mod overlap;
 pub(crate) mod safety;
+mod sources;
 mod upgrade;
