@@ -93,10 +93,10 @@ bench-link: ## Measure the accuracy of the link emulator (root)
 	$(BUILD_BENCH)
 	target/release/novacron-link calibrate
 
-bench-import: ## Compare `image import` of a VMDK with `qemu-img convert` (root)
-	@packaging/setup.sh build lab
+bench-import: ## Compare `image import` of a VMDK with `qemu-img convert`, and a live import with a cold one (root); CASES=vmdk or live
+	@packaging/setup.sh build lab test
 	$(BUILD_BENCH)
-	NOVACRON_BIN_DIR=target/release target/release/novacron-bench import
+	NOVACRON_BIN_DIR=target/release target/release/novacron-bench import $(if $(CASES),--only $(CASES))
 
 bench-backup: ## Compare backup and restore with restic and borg (root); CASES=peers or live, QUICK=1
 	@packaging/setup.sh build lab backup-peers

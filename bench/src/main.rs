@@ -55,7 +55,7 @@ enum Benchmark {
     Firewall,
     /// Compare adaptive compression with fixed codecs by time, bytes and CPU
     Hde(hde::HdeArguments),
-    /// Compare `novacron image import` of a VMDK with `qemu-img convert`
+    /// Compare `novacron image import` of a VMDK with `qemu-img convert`, and a live import with a cold one
     Import(fleet::import::ImportArguments),
     /// Compare backup and restore with restic and borg
     Backup(backup::BackupArguments),

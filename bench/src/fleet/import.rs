@@ -1,6 +1,9 @@
-//! `import`: compares `novacron image import` of a VMDK with `qemu-img convert` alone.
+//! `import`: compares `novacron image import` of a VMDK with `qemu-img convert` alone, and the downtime
+//! of a live import with that of a cold one.
 //!
-//! The import also hashes and uploads the disk, and a member on the same machine stores it.
+//! An image's import also hashes and uploads the disk, and a member on the same machine stores it.
+
+mod downtime;
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -9,6 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
+use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::{Lab, Plan};
 use serde_json::json;
@@ -19,16 +23,22 @@ use crate::harness::{machine, progress};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ImportArguments {
-    /// Set the amount of data on the disk, in MiB
-    #[arg(long, default_value_t = 2048)]
+    /// Run only these cases
+    #[arg(long, value_parser = ["vmdk", "live"])]
+    only: Option<String>,
+    /// Set the amount of data on a VMDK, in MiB
+    #[arg(long, default_value_t = 1024)]
     size_mib: u64,
+    /// Set the amount of data of a running guest, in MiB
+    #[arg(long, default_value_t = 4096)]
+    live_size_mib: u64,
     /// Write results to this file [default: bench/import.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
 /// Performance target: an import takes at most this many times as long as `qemu-img convert`.
-const RATIO_MAX: f64 = 1.5;
+const RATIO_MAX: f64 = 1.3;
 /// The start of the CLI's progress line for each step, and the step's name in the report.
 const STEPS: [(&str, &str); 5] = [
     ("converting", "- convert and upload"),
@@ -39,24 +49,38 @@ const STEPS: [(&str, &str); 5] = [
 ];
 
 pub(crate) fn run(arguments: ImportArguments) -> Result<()> {
+    progress(&machine::description());
+    let mut report = Report::default();
+    if arguments.only.as_deref() != Some("live") {
+        measure_vmdks(&mut report, arguments.size_mib)?;
+    }
+    if arguments.only.as_deref() != Some("vmdk") {
+        downtime::measure(&mut report, arguments.live_size_mib)?;
+    }
+    let out = arguments.out.unwrap_or(Binaries::obtain()?.target.join("bench/import.jsonl"));
+    report.write(&out)?;
+    print!("{}", report.table());
+    progress(&format!("results (JSON Lines): {}", out.display()));
+    Ok(())
+}
+
+fn measure_vmdks(report: &mut Report, size_mib: u64) -> Result<()> {
     let plan =
         Plan { name: "benchimp".to_owned(), members: 1, hosts: 1, driver: Driver::Simulated };
     let mut lab = Lab::lay_out(plan)?;
     lab.start()?;
     let workspace = Workspace::create(&lab.binaries.target)?;
-    let out = arguments.out.unwrap_or_else(|| lab.binaries.target.join("bench/import.jsonl"));
-    progress(&machine::description());
     let [raw, vmdk, qcow2] = ["a.raw", "a.vmdk", "a.qcow2"].map(|name| workspace.dir().join(name));
-    let mut report = Report::default();
     for subformat in ["streamOptimized", "monolithicSparse"] {
         progress(&format!("creating a {subformat} VMDK"));
-        write_disk(&raw, arguments.size_mib)?;
+        write_disk(&raw, size_mib)?;
         convert(&["-O", "vmdk", "-o", &format!("subformat={subformat}")], &raw, &vmdk)?;
         fs::remove_file(&raw)?;
         File::open(&vmdk)?.sync_all()?;
 
         let started = Instant::now();
         convert(&["-f", "vmdk", "-O", "qcow2"], &vmdk, &qcow2)?;
+        File::open(&qcow2)?.sync_all()?;
         let convert_s = started.elapsed().as_secs_f64();
         fs::remove_file(&qcow2)?;
 
@@ -66,20 +90,16 @@ pub(crate) fn run(arguments: ImportArguments) -> Result<()> {
         let steps = time_steps(&mut lab.fleet().cli.command(&import))?;
         let import_s: f64 = steps.iter().sum();
 
-        let case = json!({ "name": subformat, "size_mib": arguments.size_mib });
-        report.section("qemu-img", case.clone()).add("duration", convert_s, "s");
+        let case = json!({ "name": subformat, "size_mib": size_mib });
+        report.section("qemu-img", case.clone()).add("seconds", convert_s, "s");
         let mut section = report.section("novacron", case);
-        section.add("duration", import_s, "s");
+        section.add("seconds", import_s, "s");
         for ((_, label), seconds) in STEPS.iter().zip(steps) {
             section.add(label, seconds, "s");
         }
-        section.add_with_goal("duration, of qemu-img's", import_s / convert_s, "x", RATIO_MAX);
+        section.add_with_goal("seconds, of qemu-img's", import_s / convert_s, "x", RATIO_MAX);
     }
-    lab.take_down()?;
-    report.write(&out)?;
-    print!("{}", report.table());
-    progress(&format!("results (JSON Lines): {}", out.display()));
-    Ok(())
+    lab.take_down()
 }
 
 /// Runs an import and returns the seconds that it spends in each of [`STEPS`].
